@@ -1,7 +1,7 @@
 //! Decides where replicas belong. The planner is a pure function of a [`Layout`]: it has no I/O, clock or randomness.
 //!
-//! [`Cluster::rebalance`](crate::Cluster::rebalance) runs it on a live cluster. Use it directly to try out a change,
-//! or to choose the hosts of a new group.
+//! [`Cluster::rebalance`](crate::Cluster::rebalance) runs the planner on a live cluster. Use the planner directly to
+//! try out a change, or to choose the hosts of a new group.
 //!
 //! ```
 //! use longboat::planner::{HostLayout, Layout, PlanOptions};

@@ -104,8 +104,8 @@ pub mod settings {
 /// the first `NodeHost::close`.
 ///
 /// - A `DiskMachine` is closed whenever its `open` has succeeded, and is dropped before its replica can start again.
-/// - An in-memory state machine whose start is refused may be dropped without a close. Its successor may start before
-///   it is closed, so wait for `close_replica` if they share a resource.
+/// - An in-memory state machine whose start is refused may be dropped without a close. The replica's next state machine
+///   may start before the previous state machine is closed, so wait for `close_replica` if the two share a resource.
 /// - A slow `close_state_machine` or `Drop` can make `NodeHost::close` overrun its deadline. If another call is still
 ///   running at that deadline, the state machine is closed later, and an error is only logged.
 pub mod machines {
@@ -149,9 +149,9 @@ pub mod clients {
 /// If you added a replica and then started it with `bootstrap` instead of `Join`, stop it and start it with `Join`
 /// under the **same** ID. Do not call `remove_data`: that retires the ID, which the group may need for its quorum.
 ///
-/// This works because `Join` makes a replica forget its initial members if it never had a log entry or a snapshot. It
-/// keeps its term and vote. For the same reason, do not use `Join` to restart the members of a group that has not yet
-/// elected a leader: use `bootstrap` or `Restart`.
+/// This repair works because `Join` makes a replica forget its initial members if it never had a log entry or a
+/// snapshot. The replica keeps its term and vote. For the same reason, do not use `Join` to restart the members of a
+/// group that has not yet elected a leader: use `bootstrap` or `Restart`.
 ///
 /// To repair any other mismatch, stop the wrong replica, call `remove_data`, start it with `Join` under a new ID, and
 /// call `replace_replica` or `add_voter`. If the rejected replica has the data that you want, start it on its host
@@ -182,17 +182,18 @@ pub mod replicas {
     pub use longboat_rsm::{Pending, PendingBatch, RequestError, Stage, TransferError};
 }
 
-/// Client sessions for local replicas. [`Client`](crate::Client) manages its own.
+/// Client sessions for local replicas. [`Client`](crate::Client) manages its own sessions.
 ///
 /// A failed proposal may still have been applied, so a retry may apply it twice. In a session, the group remembers each
-/// command's result and answers a retry with it. To enable sessions, return `Some(OutputCodec::new())` from the state
-/// machine's `session_results`.
+/// command's result and answers a retry with that result. To enable sessions, return `Some(OutputCodec::new())` from
+/// the state machine's `session_results`.
 ///
 /// `RetryingClient` manages a session for blocking calls at a local replica, one command at a time.
 ///
 /// # Managing a session yourself
 ///
-/// 1. `register_session` returns a `ClientSession`. Its ID is random, so a session that a restore has undone expires.
+/// 1. `register_session` returns a `ClientSession`. The session's ID is random, so the session expires if a restore
+///    undoes its registration.
 /// 2. `session.begin()` numbers a command, counting from 1. Up to 64 may be open at once; their order in the log is
 ///    unspecified.
 /// 3. `propose_in` sends the command, and tells the group which earlier results the client has received. Retry with the
@@ -229,7 +230,7 @@ pub mod replicas {
 /// snapshots, and rebuilds it from the log after a restart. Each snapshot of such a group calls `sync`.
 ///
 /// A restart loses the outputs of the commands since the last snapshot, unless you implement `stored_output`. A retry
-/// of such a command is not applied again. It fails instead:
+/// of such a command is not applied again. The retry fails instead:
 ///
 /// | Error | Meaning | What to do |
 /// | --- | --- | --- |
@@ -289,15 +290,15 @@ pub mod clusters {
 /// - Until the child has committed, the parent's snapshots wait and its membership changes fail with
 ///   `ChangeError::InFlight`.
 /// - Without `pre_vote`, the child's first election may take an election timeout.
-/// - A group can have 65,536 children. If an earlier split of the same parent is unfinished, a split waits for it for
-///   up to half of its own timeout.
+/// - A group can have 65,536 children. If an earlier split of the same parent is unfinished, a new split waits for the
+///   earlier split for up to half of the new split's timeout.
 ///
 /// # Lineage
 ///
-/// A group's *lineage* is its parent, and the ID and index of each of its children, even deleted ones. Read it with
-/// `Replica::children`, with `StoreReader::children` on a stopped host, or with `inspect_snapshot` from an export. A
-/// range of the range store lists only its last 64 children, and any list may lack the splits that a cluster made
-/// below feature level 2.
+/// A group's *lineage* records its parent, and the ID and split index of each child, even a deleted child. Read the
+/// lineage with `Replica::children`, with `StoreReader::children` on a stopped host, or with `inspect_snapshot` from an
+/// export. A range of the range store lists only its last 64 children, and any list may lack the splits that a cluster
+/// made below feature level 2.
 ///
 /// A restored group keeps its lineage. A witness has no lineage, and neither has a group that starts with
 /// `ReplicaStart::from_snapshot`.
@@ -332,8 +333,8 @@ pub mod sharding {
 /// The child of a split inherits each of the parent's cursors. The inherited cursors are separate: each has its own
 /// bound, and is deleted on its own. `CursorInfo::children` lists them.
 ///
-/// **Consume and acknowledge a child's changes before you delete it.** A deletion destroys the unconsumed changes. A
-/// stream that follows splits then behaves as follows:
+/// **Consume and acknowledge a child's changes before you delete the child.** A deletion destroys the unconsumed
+/// changes. A stream that follows splits then behaves as follows:
 ///
 /// | The deleted child | The stream |
 /// | --- | --- |
@@ -343,8 +344,8 @@ pub mod sharding {
 ///
 /// # Idle streams
 ///
-/// An idle stream means that the group has no new changes. A replica confirms every 2 seconds that there are none,
-/// without waking a quiesced group.
+/// An idle stream means that the group has no new changes. A replica confirms every 2 seconds that there are no new
+/// changes, without waking a quiesced group.
 ///
 /// # Restores
 ///
@@ -382,7 +383,7 @@ pub mod streams {
 ///
 /// An export from a stopped host copies the newest snapshot, so it does not work for on-disk state machines.
 /// `export_snapshot` refuses if the group has other voters, or the log has writes after that snapshot.
-/// `export_latest_snapshot` accepts both, and reports how far the log goes.
+/// `export_latest_snapshot` accepts both cases, and reports how far the log goes.
 ///
 /// # Slow volumes
 ///
@@ -394,7 +395,7 @@ pub mod streams {
 /// export.
 ///
 /// An aborted export stays unfinished until the volume responds. A host allows 256 unfinished exports, or eight times
-/// `snapshot_saves_max` if that is more, and refuses further ones with `ExportsStalled`.
+/// `snapshot_saves_max` if that is more, and refuses further exports with `ExportsStalled`.
 ///
 /// A process cannot end while one of its threads is blocked on a frozen volume. The process keeps its open files and
 /// sockets until the volume responds. So that a new process can start meanwhile, close the host and then your own
@@ -456,7 +457,7 @@ pub mod networking {
 /// - The back end is empty or belongs to another store.
 /// - The back end, or RocksDB beside a custom file system, holds a store whose directory is missing. To wipe a host,
 ///   empty both.
-/// - The store is on the operating system's file system, and the custom one does not show it.
+/// - The store is on the operating system's file system, and the custom file system does not show the store.
 ///
 /// If the file system and the back end are both replaced by empty ones, nothing of the store is visible. The host then
 /// starts with a new store ID, and its peers fence its old replicas, as after the loss of a disk.

@@ -90,7 +90,7 @@ pub enum AdminError {
     Cluster {
         /// The cause as a stable name, such as the variant of a [`ClusterError`](crate::ClusterError) in snake case.
         kind: String,
-        /// The cause for people.
+        /// The cause, as human-readable text.
         message: String,
         /// The fields of the error, or null.
         details: Value,
@@ -167,7 +167,7 @@ impl AdminClient {
 
 fn connect_locally(dir: &Path, timeout: Duration) -> io::Result<Lines> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // This also limits `connect`, which blocks while the host's backlog is full. Zero would mean no limit.
+    // The write timeout also limits `connect`, which blocks while the host's backlog is full. Zero would mean no limit.
     socket.set_write_timeout(Some(timeout.clamp(Duration::from_millis(1), Duration::from_secs(60))))?;
     with_address(dir, |address| socket.connect(address))?;
     Ok(Lines::new(socket, timeout))

@@ -9,12 +9,12 @@ use std::path::Path;
 /// The socket's name in the data directory.
 pub(crate) const SOCKET_NAME: &str = "admin.sock";
 
-/// Calls `operation` with an address that is valid until it returns.
+/// Calls `operation` with an address that is valid until `operation` returns.
 pub(crate) fn with_address(dir: &Path, operation: impl FnOnce(&SockAddr) -> io::Result<()>) -> io::Result<()> {
     if let Ok(address) = SockAddr::unix(dir.join(SOCKET_NAME)) {
         return operation(&address);
     }
-    // Preferred, because it needs no writable temporary directory.
+    // The path through `/proc` is preferred, because it needs no writable temporary directory.
     let opened = File::open(dir)?;
     let alias = Path::new("/proc/self/fd").join(opened.as_raw_fd().to_string());
     if alias.is_dir() { operation(&SockAddr::unix(alias.join(SOCKET_NAME))?) } else { through_link(dir, operation) }

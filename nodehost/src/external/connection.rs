@@ -19,9 +19,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle, ThreadId};
 use std::time::{Duration, Instant};
 
-/// Beyond this, requests to a host back off until its connection has taken earlier ones.
+/// When a connection has queued this many bytes, further requests to its host back off until the queue shrinks.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// How often lost connections are looked for, and silent ones.
+/// How often the client looks for lost or unresponsive connections.
 const UPKEEP_INTERVAL: Duration = Duration::from_millis(200);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long opening waits for the other hosts, once one has answered.
@@ -160,7 +160,7 @@ impl Connection {
         self.0.close(timeout);
     }
 
-    /// For extensions.
+    /// Returns the underlying client, for use by extensions.
     #[doc(hidden)]
     pub fn external_client(&self) -> &Arc<ExternalClient> {
         &self.0.client
@@ -178,7 +178,7 @@ fn poll(mut calls: ExternalCalls, links: &Links, is_stopped: &AtomicBool) {
     }
 }
 
-/// Waits for the first listing, and then briefly for the hosts in it.
+/// Waits for the first list of hosts, and then waits briefly for connections to those hosts.
 fn await_hosts(
     roster: &Arc<Roster>,
     rpc: &Requester,

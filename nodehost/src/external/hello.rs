@@ -12,6 +12,6 @@ pub(crate) const HELLO_BYTES_MAX: usize = 4 << 10;
 pub(crate) enum Hello {
     /// One request, as on the admin socket.
     Admin,
-    /// Frames of calls, from a build of this feature level.
+    /// Frames of calls follow. `level` is the feature level of the caller's build.
     Client { level: u32 },
 }

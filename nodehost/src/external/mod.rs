@@ -1,11 +1,11 @@
-//! External clients: processes that use a cluster through its hosts' endpoints, and are no hosts themselves.
+//! External clients: processes that use a cluster through its hosts' endpoints, and are not hosts themselves.
 //!
 //! `connection` is the client's handle, and its `roster` keeps it connected to every host of its `view`. Routing,
 //! sessions and retries are those of a host. `admin_client` sends an administrator's requests. `hello`, `wire` and
 //! `tls` are shared with the host's side. On a host, `service` runs the clients' connections, and tells them where the
 //! hosts are. Only `service` needs the feature `host`.
 //!
-//! Invariants: nothing durable records a client but its sessions and cursors. A client uses only hosts of the cluster
+//! Invariants: a client's sessions and cursors are its only durable records. A client uses only hosts of the cluster
 //! and timeline that it has met first.
 
 mod admin_client;
@@ -40,12 +40,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Welcome {
     host: HostId,
-    /// The feature level of its build.
+    /// The feature level of the host's build.
     pub(crate) level: u32,
     identity: Identity,
 }
 
-/// The history that a host serves.
+/// The cluster and the timeline that a host serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// `None` without a catalog.
@@ -54,7 +54,8 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Checks that a client that has met `self` may use a host with `other`. A cluster may get its ID meanwhile.
+    /// Checks that a client bound to the identity `self` may use a host with the identity `other`. A cluster that had
+    /// no ID at first may get its ID later.
     fn bind(&mut self, other: Self) -> Result<(), String> {
         match (self.cluster, other.cluster) {
             (Some(own), Some(theirs)) if own != theirs => {

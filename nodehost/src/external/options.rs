@@ -22,16 +22,16 @@ impl ConnectOptions {
     /// an IP address, with a port.
     ///
     /// One reachable endpoint is enough, because its host lists the other hosts. The client dials a given address again
-    /// every second or two in any of these cases: the address has led to no connected host, the connection is not
-    /// [ready](super::Connection::is_ready), or the endpoint of some host is unknown. So prefer a name that outlives
-    /// the hosts, such as the name of a load balancer.
+    /// every second or two while that address leads to no connected host. The client also does so while the connection
+    /// is not [ready](super::Connection::is_ready), or while the endpoint of some host is unknown. So prefer a name
+    /// that outlives the hosts, such as the name of a load balancer.
     pub fn new(endpoints: impl IntoIterator<Item = impl ToString>) -> Self {
         let endpoints = endpoints.into_iter().map(|endpoint| endpoint.to_string()).collect();
         Self { endpoints, tls: None, cluster: None, timeout: Duration::from_secs(10) }
     }
 
     /// Sets the cluster's CA, and a certificate with the role [`Client`](crate::CertificateRole::Client) or `Admin`.
-    /// Without them only an insecure endpoint accepts the connection.
+    /// Without these settings, only an insecure endpoint accepts the connection.
     ///
     /// The files are read again for each connection to a host, so you can renew them in place.
     pub fn tls(self, tls: TlsOptions) -> Self {

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const LIST_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for each step of a connection's handshake, and for a listing.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The bounds of the pause before an address is dialled again. Up to half of it is skipped at random.
+/// The bounds of the pause before an address is dialled again. Up to half of the pause is skipped at random.
 const REDIAL_MIN: Duration = Duration::from_millis(100);
 const REDIAL_MAX: Duration = Duration::from_secs(2);
 
@@ -65,7 +65,8 @@ impl Roster {
         Ok(Self { links, calls, seeds, options, view, dials, answered, is_closing })
     }
 
-    /// Asks for a listing if one is due, and dials what is not connected. Each dial unparks this thread at its end.
+    /// Asks for a list of hosts if that request is due, and dials the unconnected addresses. Each dial unparks this
+    /// thread when the dial ends.
     pub(super) fn maintain(self: &Arc<Self>, rpc: &Requester, upkeep: &mut Upkeep) {
         if !self.has_listing() || upkeep.listed_at.is_none_or(|at| at.elapsed() >= LIST_INTERVAL) {
             let mut hosts = Vec::from_iter(self.links.peers().into_iter().filter(|host| !rpc.is_unreachable(*host)));
@@ -110,9 +111,10 @@ impl Roster {
         self.has_listing() && (!self.is_ready() || self.endpoints().into_iter().any(is_lost))
     }
 
-    /// The endpoints of the listed hosts that are not connected, and all other given or learned addresses that lead to
-    /// no connected host. A search adds each given address that is no host's endpoint, since a load balancer or a DNS
-    /// name may lead to another host each time.
+    /// Returns the addresses to dial: the endpoints of unconnected listed hosts, and all other given or learned
+    /// addresses that lead to no connected host. While the client searches for a host, the result also has each given
+    /// address that is not a host's endpoint. Such an address may be a load balancer or a DNS name, which can lead to
+    /// another host each time.
     fn wanted(&self) -> HashSet<Address> {
         let is_missing = |host: &HostId| self.links.peer_level(*host).is_none();
         let listed = self.endpoints().into_iter().filter_map(|(host, address)| address.filter(|_| is_missing(&host)));
@@ -174,7 +176,8 @@ impl Roster {
         endpoints.values().flatten().filter_map(|address| dials.get(address)).any(|dial| dial.next_at.is_none())
     }
 
-    /// Whether every address has refused twice. Once could be a host that has stopped during the handshake.
+    /// Whether every address has refused twice. A single refusal could come from a host that stopped during the
+    /// handshake.
     pub(super) fn is_refused(&self) -> bool {
         let dials = self.dials.lock();
         self.links.peer_count() == 0 && !dials.is_empty() && dials.values().all(|dial| dial.refusals >= 2)
@@ -219,7 +222,7 @@ impl Dial {
         let is_refusal = outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
         self.refusals = if is_refusal { self.refusals.saturating_add(1) } else { 0 };
         self.pause = (2 * self.pause).clamp(REDIAL_MIN, REDIAL_MAX);
-        // The clients of a host that restarts would otherwise all return at once.
+        // Without jitter, all clients of a restarted host would reconnect at once.
         let percent = 50 + (RandomState::new().hash_one(()) % 50) as u32;
         self.next_at = Some(Instant::now() + self.pause * percent / 100);
         (self.is_running, self.error) = (false, outcome.err().map(|error| error.to_string()));

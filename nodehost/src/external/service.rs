@@ -22,13 +22,15 @@ use std::task::{Context, Waker};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Beyond this, a connection's replies wait outside its buffer, and its further requests wait for their turn.
+/// When a connection has buffered this many bytes, its further replies wait outside the buffer, and its further
+/// requests wait for their turn.
 const QUEUE_BYTES_MAX: usize = 256 << 10;
 /// How often the connections' memory is counted.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often silent connections are closed, and some certificates are checked again.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Each certificate is checked in its first review, then in one of this many, and after a change of the TLS settings.
+/// The number of reviews between two checks of a certificate. A certificate is also checked in its first review, and
+/// after a change of the TLS settings.
 const REVIEWS_PER_CERTIFICATE: u64 = 30;
 
 /// How long the calls of a client may go on once its certificate is refused.
@@ -37,7 +39,7 @@ const DISMISSAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// A connection that is closed once its client has stopped calling, and has its replies.
 struct Dismissal {
     reason: String,
-    /// The client's answer follows its last request.
+    /// The call that notifies the client. The client answers this call after its last request.
     notice: Option<PendingCall>,
     deadline: Instant,
 }
@@ -60,13 +62,14 @@ pub(crate) enum Refusal {
 }
 
 impl Identity {
-    /// The history that a host serves, or `None` if it takes no clients.
+    /// Returns the cluster and the timeline that a host serves, or `None` if the host accepts no clients.
     pub fn of(node: &Node) -> Option<Self> {
         identity(node).ok()
     }
 }
 
-/// The history that a host serves, unless it takes no clients. Its view of the cluster would then mislead them.
+/// Returns the cluster and the timeline that a host serves. Refuses if the host's view of the cluster would mislead
+/// clients.
 fn identity(node: &Node) -> Result<Identity, Refusal> {
     let (host, timeline) = (node.host(), node.host().timeline_status());
     match timeline.id.filter(|_| timeline.state == TimelineState::Serving) {
@@ -104,7 +107,7 @@ struct Callers {
     last: u64,
     /// Who has each connection, for the log.
     names: BTreeMap<HostId, String>,
-    /// When the certificates expire that are due for renewal.
+    /// The expiry times of the client certificates that are due for renewal.
     expiring: BTreeMap<HostId, SystemTime>,
 }
 
@@ -125,7 +128,7 @@ impl Service {
         Ok(Self { shared, calls, thread: Some(thread) })
     }
 
-    /// Decides on a client. `answer` tells it, and returns its connection.
+    /// Admits or refuses a client. `answer` sends the decision to the client, and returns the client's connection.
     pub(crate) fn admit(
         &self,
         node: &Node,
@@ -226,7 +229,7 @@ impl Shared {
         }
     }
 
-    /// Closes the connection if its calls have finished or their time is over, and returns whether it has.
+    /// Closes the connection if its calls have finished or timed out. Returns whether the connection was closed.
     fn end_dismissal(&self, calls: &Calls, peer: HostId, dismissal: &mut Dismissal) -> bool {
         dismissal.notice.take_if(|notice| Pin::new(notice).poll(&mut Context::from_waker(Waker::noop())).is_ready());
         let is_sending = self.links.has_unsent(peer) || calls.owes_replies(peer);
@@ -237,8 +240,8 @@ impl Shared {
         is_over
     }
 
-    /// Returns those of the due connections whose certificate has expired or is no longer trusted, each with that
-    /// reason.
+    /// Checks the certificates that are due for review. Returns each connection whose certificate has expired or is no
+    /// longer trusted, with the reason.
     fn review_certificates(
         &self,
         is_due: impl Fn(&HostId) -> bool,

@@ -30,10 +30,10 @@ pub enum TlsError {
     Invalid {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the file.
         reason: String,
     },
-    /// There is nothing to reload.
+    /// TLS is off, so there is nothing to reload.
     #[error("cannot reload the certificates: TLS is off on this host")]
     Off,
     /// The host listens beyond loopback, and is not [`insecure`](crate::NodeHostConfig::insecure).

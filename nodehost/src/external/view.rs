@@ -9,7 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// The client knows the hosts of this many listings, so that one host with a partial view hides none.
+/// The client keeps this many lists of hosts, so that one partial list cannot hide a host.
 const LISTINGS_KEPT: usize = 3;
 
 /// The cluster, as one connection knows it.
@@ -29,7 +29,7 @@ impl ClusterView {
         Self { expected, ..Self::default() }
     }
 
-    /// Asks `host` for its listing. Silence changes nothing.
+    /// Asks `host` for its listing. The view stays unchanged if the host does not answer.
     ///
     /// # Errors
     /// As [`ClusterView::bind`].
@@ -46,7 +46,7 @@ impl ClusterView {
         Ok(())
     }
 
-    /// Notes the history that a host serves.
+    /// Records the cluster and the timeline that a host serves.
     ///
     /// # Errors
     /// Says why the client must not use that host.
@@ -66,12 +66,12 @@ impl ClusterView {
         self.listings.read().iter().flat_map(|listing| listing.hosts.keys().copied()).collect()
     }
 
-    /// The highest finalized feature level in them.
+    /// The highest finalized feature level in the latest listings.
     pub fn finalized_level(&self) -> u32 {
         self.listings.read().iter().map(|listing| listing.finalized_level).max().unwrap_or(0)
     }
 
-    /// The latest losses in them.
+    /// The latest losses in the latest listings.
     pub fn losses(&self) -> Losses {
         self.listings.read().iter().map(|listing| listing.losses).max().unwrap_or_default()
     }

@@ -74,7 +74,8 @@ impl Lines {
         self.0.get_ref().tls.as_ref()
     }
 
-    /// Gives up the connection, for frames. Neither side may have sent anything after its last line.
+    /// Converts the connection into a link that carries frames. Neither side may have sent anything after its last
+    /// line.
     pub(crate) fn into_link(self, level: u32) -> io::Result<Established> {
         if !self.0.buffer().is_empty() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "data follows the hello"));

@@ -12,8 +12,8 @@ use std::time::Duration;
 #[must_use = "the proposal may fail; `.await` or `.wait()` for one of its results"]
 #[non_exhaustive]
 pub struct Proposal<T> {
-    /// Resolves to the entry's log index once it is committed and in this host's log, without waiting for the state
-    /// machine. If the proposal fails before that, this fails with the same error.
+    /// Resolves to the entry's log index once the entry is committed and in this host's log, without waiting for the
+    /// state machine. If the proposal fails earlier, `committed` fails with the same error.
     pub committed: Pending<Index>,
     /// Resolves like [`Group::propose`], and never before `committed`. An error after a commit, such as a timeout, does
     /// not undo the commit.

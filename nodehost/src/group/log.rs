@@ -49,11 +49,12 @@ impl Replica {
     ///
     /// With `None`, compacts to the latest snapshot minus
     /// [`compaction_overhead`](crate::GroupConfig::compaction_overhead), or to that snapshot while the host is below
-    /// its disk reserve. Entries that a pin or an older retained snapshot needs are compacted when they are released.
+    /// its disk reserve. Entries that a pin or an older retained snapshot needs are compacted once they are no longer
+    /// needed.
     ///
     /// All groups of a host share their files. A journal segment stays while it is being written or at least a quarter
-    /// of it is live, and RocksDB rewrites a file once about a sixteenth of it is garbage. Segments that another
-    /// group's uncommitted entries hold are freed in the background.
+    /// of it is live, and RocksDB rewrites a file once about a sixteenth of it is garbage. If another group's
+    /// uncommitted entries keep a segment in use, that segment is freed in the background.
     ///
     /// # Errors
     /// Resolves to [`RequestError::SnapshotRefused`] if the latest snapshot does not cover `through`. See also

@@ -43,7 +43,7 @@ pub enum ReplicaStart {
     /// Joins an existing group, which must add the replica through a membership change.
     ///
     /// Restarts the replica if it exists. A replica that was bootstrapped but never had a log entry or snapshot forgets
-    /// its initial members, keeps its term and vote, and waits for the group to contact it.
+    /// its initial members. That replica keeps its term and vote, and waits for the group to contact it.
     Join,
     /// Restarts a replica that is stored on this host.
     Restart,

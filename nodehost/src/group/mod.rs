@@ -95,8 +95,8 @@ impl<S: Machine> Group<S> {
 
     /// Proposes a command that frees space, such as a deletion.
     ///
-    /// Unlike [`Group::propose`], it may use the upper half of
-    /// [`disk_reserve_bytes`](crate::NodeHostConfig::disk_reserve_bytes), so that an application can shrink its state
+    /// Unlike [`Group::propose`], this method may use the upper half of
+    /// [`disk_reserve_bytes`](crate::NodeHostConfig::disk_reserve_bytes). An application can therefore shrink its state
     /// while other proposals fail with [`RequestError::DiskFull`].
     ///
     /// # Errors

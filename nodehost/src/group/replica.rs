@@ -87,7 +87,8 @@ impl Replica {
         self.shared.submit(Operation::Read, 1, timeout, |times| self.shared.enqueue_read_index(times))
     }
 
-    /// Resolves to the applied index once it has reached `index`, which may be beyond the current end of the log.
+    /// Resolves to the applied index once the applied index has reached `index`, which may be beyond the current end of
+    /// the log.
     ///
     /// A follower learns of a commit up to 2 ms late, or up to 50 ms late when many groups are busy. The delay affects
     /// `wait_applied`, `stale_read` and change streams on that follower. There is no such delay while a `read` or
@@ -101,9 +102,9 @@ impl Replica {
 
     /// Saves a snapshot so that the log can be compacted, or exports one to a directory.
     ///
-    /// An export holds every write that was acknowledged before this call, so it needs the group's quorum, unless you
-    /// [allow a stale export](SnapshotOptions::allow_stale()). A local snapshot holds what this replica has applied. A
-    /// timeout does not cancel a save that has been queued.
+    /// An export holds every write that was acknowledged before this call, so the export needs the group's quorum,
+    /// unless you [allow a stale export](SnapshotOptions::allow_stale()). A local snapshot holds what this replica has
+    /// applied. A timeout does not cancel a save that has been queued.
     ///
     /// Resolves to [`SnapshotOutcome::Ignored`] if nothing was applied since the last snapshot or another save is in
     /// progress. To cover a specific index, retry until [`GroupInfo::snapshot_index`] reaches it. Exports are never
@@ -148,8 +149,8 @@ impl Replica {
 
     // ---- leadership ---------------------------------------------------------------------------------------------
 
-    /// Returns the leader known to this replica, or `None` once it has stopped. This reads local state, which may be
-    /// stale.
+    /// Returns the leader known to this replica, or `None` once this replica has stopped. The call reads local state,
+    /// which may be stale.
     pub fn leader(&self) -> Option<Leader> {
         self.shared.leader().map(|(term, replica)| Leader { replica, term })
     }
@@ -170,8 +171,8 @@ impl Replica {
     ///    proposals meanwhile. If the target stays behind for an election timeout, `transfer_leader` fails with
     ///    `TooFarBehind`.
     /// 2. The leader holds new proposals, completes the target's log and tells it to campaign.
-    /// 3. The held proposals, and those that other replicas had forwarded, go to the new leader in their original
-    ///    order. Reads are repeated.
+    /// 3. The held proposals, and the proposals that other replicas had forwarded, go to the new leader in their
+    ///    original order. Reads are repeated.
     ///
     /// A forwarded proposal is repeated only when the log proves that the old leader did not append it, so it is
     /// applied at most once. This also holds after a leader crashes. Requests can still fail, without having been
@@ -193,9 +194,9 @@ impl Replica {
 
     /// Sets or clears the preferred leader.
     ///
-    /// Whenever this replica leads, it transfers leadership to the preferred replica once that has caught up. Voting
-    /// and election timeouts are unaffected. The setting is local and lasts until the replica stops, so set it on every
-    /// replica or use [`GroupConfig::preferred_leader`](crate::GroupConfig::preferred_leader).
+    /// Whenever this replica leads, it transfers leadership to the preferred replica once the preferred replica has
+    /// caught up. Voting and election timeouts are unaffected. The setting is local and lasts until the replica stops,
+    /// so set it on every replica or use [`GroupConfig::preferred_leader`](crate::GroupConfig::preferred_leader).
     ///
     /// # Errors
     /// Fails if too many admin requests are queued or the replica is not accepting requests.
@@ -214,7 +215,8 @@ impl Replica {
     /// Performs a linearizable read of the membership, on a leader or follower.
     ///
     /// Unlike [`Replica::membership`], which may be stale, the answer has every change that completed on any host
-    /// before this call. Like other reads, it needs a quorum and waits until this replica has applied the read index.
+    /// before this call. Like other reads, this read needs a quorum and waits until this replica has applied the read
+    /// index.
     ///
     /// # Errors
     /// Returns [`RequestError::LookupFailed`] on a witness. See also [`Group::read`](crate::Group::read).
@@ -277,10 +279,10 @@ impl Replica {
     /// Adds a witness. Start it on `host` with [`NodeHost::start_witness`](crate::NodeHost::start_witness).
     ///
     /// In a group of two voters and a witness, the witness gets an entry only once both voters have the entry. So the
-    /// group fails over like a group of three voters, and writes at the speed of the following voter. If that voter is
-    /// down, or stores nothing for an election timeout, the leader commits with the witness alone and reports
-    /// `single_copy`. If the leader then fails before the voter has caught up, the group is unavailable until the
-    /// leader returns.
+    /// group fails over like a group of three voters, and writes at the speed of the voter that is not the leader. If
+    /// that voter is down, or stores nothing for an election timeout, the leader commits with the witness alone and
+    /// reports `single_copy`. If the leader then fails before the voter has caught up, the group is unavailable until
+    /// the leader returns.
     ///
     /// # Errors
     /// See [`Replica::change_membership`].
@@ -301,7 +303,8 @@ impl Replica {
         if !self.membership().contains(replica) {
             return Err(RequestError::ConfigRefused(ChangeError::Unknown(replica)));
         }
-        // Host 0 keeps the host recorded when the change takes effect, which may be newer than the local view.
+        // Host 0 means that the member keeps the host that is recorded when the change takes effect. That record may be
+        // newer than the local view.
         self.add_voter(replica, HostId::ZERO, timeout)
     }
 
@@ -309,8 +312,8 @@ impl Replica {
     ///
     /// The call resolves when the change takes effect locally. The other members may not yet have stored that the
     /// change is committed. The removed replica keeps running until a leader that has the group's state confirms the
-    /// removal. **Do not stop the removed replica while its group has no leader.** That replica may have the only copy
-    /// of the state, in which case it leads until it has sent the voters a snapshot.
+    /// removal. **Do not stop the removed replica while its group has no leader.** The removed replica may have the
+    /// only copy of the state. In that case it leads until it has sent the voters a snapshot.
     ///
     /// After the confirmation, the replica stops. A managed replica then deletes its data. For any other replica, call
     /// `remove_data`. To retire a host, decommission it, or replace all its replicas and call `remove_peer` on the

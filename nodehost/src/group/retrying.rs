@@ -20,7 +20,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 #[error("request failed after {attempts} attempts ({}): {last}", if *may_have_applied { "it may have been applied" } else { "it was not applied and will not be" })]
 #[non_exhaustive]
 pub struct RetryError {
-    /// Whether the command may have been applied, or may still be. If `false`, it is safe to submit it again.
+    /// Whether the command may have been applied, or may still be. If `false`, the command can safely be submitted
+    /// again.
     pub may_have_applied: bool,
     /// The number of attempts made.
     pub attempts: u32,
@@ -29,7 +30,7 @@ pub struct RetryError {
     pub last: RequestError,
 }
 
-/// A blocking client that sends one command at a time and retries while that is safe. Use one per thread.
+/// A blocking client that sends one command at a time and retries while that is safe. Use one client per thread.
 ///
 /// A client from [`new`](Self::new) applies each successful command exactly once. It registers a session on first use,
 /// and again after an eviction. A client from [`without_session`](Self::without_session) applies each command at most

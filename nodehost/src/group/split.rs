@@ -7,7 +7,7 @@ use longboat_rsm::{Pending, RequestError, SplitDone};
 use std::time::Duration;
 
 impl Replica {
-    /// Splits a new group, `child`, off this one at one log index. A follower forwards the request to the leader.
+    /// Splits a new group, `child`, off this group at one log index. A follower forwards the request to the leader.
     ///
     /// The child has the same members on the same hosts. Each host builds the child's state machine with the factory
     /// named `machine_type`. The child's state is what [`StateMachine::save_split`](crate::StateMachine::save_split)

@@ -76,7 +76,7 @@ impl NodeHost {
         Ok(self)
     }
 
-    /// Answers other hosts' requests for its warnings and a debug bundle, whether or not this one has an admin socket.
+    /// Answers other hosts' requests for this host's warnings and debug bundle, even if this host has no admin socket.
     pub(super) fn with_diagnostics(self, settings: serde_json::Value) -> Self {
         crate::ops::diagnostics::serve(&self.inner.node, self.weak_handle(), settings);
         self.serve_warnings();
@@ -87,7 +87,8 @@ impl NodeHost {
         self.inner.shared.config.host
     }
 
-    /// Returns the peers that share groups with this host: the ID, the number of groups and whether it is suspected.
+    /// Returns the peers that share groups with this host. Each item has the peer's ID, the number of shared groups and
+    /// whether the peer is suspected.
     pub(crate) fn sharing_peers(&self) -> Vec<(HostId, u64, bool)> {
         let peers = self.inner.shared.peers.all().into_iter();
         let peers = peers.map(|p| (p.host, p.shares.load(Ordering::Relaxed), p.suspected.load(Ordering::Relaxed)));

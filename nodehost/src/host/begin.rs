@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The exports that the replicas of one call begin from.
+/// The exports from which the replicas of one start call get their initial state.
 pub(super) type Exports = BTreeMap<GroupId, Export>;
 
 /// An export that was checked, but is not copied yet.
@@ -29,7 +29,7 @@ pub(super) struct Export {
     meta: SnapshotMeta,
 }
 
-/// With whom a host that has these settings may found a cluster without a request.
+/// Returns the hosts with which a host that has these settings may found a cluster automatically.
 pub(super) fn founding_scope(
     config: &NodeHostConfig,
     options: &HostOptions,
@@ -113,8 +113,8 @@ impl NodeHost {
         starter.start(specs)
     }
 
-    /// The starts that begin a group, and whose replica this host lacks. The engine refuses a removed replica by
-    /// itself.
+    /// Returns the starts that would create an initial member which this host does not store yet. The engine itself
+    /// refuses a removed replica.
     fn beginnings<'a>(&self, specs: &'a [StartSpec]) -> Result<Vec<&'a StartSpec>, StartError> {
         let starter = self.starter().ok_or_else(closed)?;
         let is_new = |spec: &&StartSpec| {
@@ -126,7 +126,7 @@ impl NodeHost {
         Ok(specs.iter().filter(is_new).collect())
     }
 
-    /// Starts the replicas at once. The new ones wait for their seats, which a task asks for.
+    /// Starts the replicas at once. The new replicas wait while a task asks the catalog for their seats.
     fn start_unseated(&self, specs: Vec<StartSpec>, mut exports: Exports) -> Result<Vec<Arc<GroupShared>>, StartError> {
         let (node, new) = (Arc::clone(&self.inner.node), self.beginnings(&specs)?);
         let groups = BTreeSet::from_iter(new.iter().map(|spec| spec.config.group));
@@ -174,7 +174,7 @@ impl Export {
         Ok((Self { dir, group, replica, meta: SnapshotMeta { pos: header.meta.pos, membership } }, fingerprint))
     }
 
-    /// Copies it into the snapshot store, as the initial state of its replica.
+    /// Copies the export into the snapshot store, as the initial state of its replica.
     fn copy_into(&self, snapshots: &SnapshotStore) -> Result<SnapshotRecord, StartError> {
         let mut is_unchanged = false;
         let change = |header: &mut SnapshotHeader| {

@@ -83,8 +83,8 @@ impl NodeHostBuilder {
         Self { timing, ..self }
     }
 
-    /// Has the host begin groups as release 0.1.4 did until it knows of a catalog, for Longboat's own tests. Not part
-    /// of the public API.
+    /// Makes the host create groups as release 0.1.4 did, until the host knows of a catalog. For Longboat's own tests.
+    /// Not part of the public API.
     #[doc(hidden)]
     pub fn waive_catalog(self) -> Self {
         Self { waives_catalog: true, ..self }
@@ -105,8 +105,8 @@ impl NodeHostBuilder {
     }
 
     /// Enables leader leases in the groups for which `covers` is true. After a quorum has confirmed a read, the leader
-    /// serves linearizable reads without asking a quorum for seven eighths of `duration`. Pass the same arguments on
-    /// all hosts. Range: 1 ms to 2 s; 500 ms is typical.
+    /// serves linearizable reads on its own for seven eighths of `duration`. Pass the same arguments on all hosts.
+    /// Range: 1 ms to 2 s; 500 ms is typical.
     ///
     /// Lease reads rely on the hosts' clocks. The clock rates must differ by less than an eighth, and no clock may
     /// stop, as the clock of a paused virtual machine can. After a failure, a new leader waits for `duration` before it

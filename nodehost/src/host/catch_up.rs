@@ -1,7 +1,7 @@
-//! Whether a host's replicas have applied what their groups had committed when they started.
+//! Tracks whether each replica of a host has reached the commit index that its group had when the replica started.
 //!
 //! Most replicas learn that index from their leader's messages, and publish it. An idle leader sends only heartbeats,
-//! which do not carry it, so such a replica is asked for a read index.
+//! which do not carry the commit index. So the host requests a read index for a replica with an idle leader.
 //!
 //! Invariants: a replica that has caught up stays so until it stops. Nothing is tracked until the first query.
 
@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 
 /// The polling interval of `wait_caught_up`.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The most replicas that are found behind in one poll.
+/// One poll stops after it has found this many replicas that have not caught up.
 const BEHIND_PER_POLL: usize = 1024;
-/// The read index requests that may be in flight. Each one that succeeds lets its poll send two, so that the load
-/// follows what the leaders answer: a host that is busy catching up is not flooded with repeats.
+/// The minimum budget of read index requests in flight. Each successful request lets its poll send two more, so the
+/// load follows the leaders' answers. A host that is busy catching up is therefore not flooded with repeats.
 const READS_MIN: usize = 32;
 /// The timeout of a read index request, after which it is repeated. Short, because closing the host waits for it.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Tracks the replicas that have not caught up.
 #[derive(Default)]
 pub(super) struct CatchUp {
-    /// The calls that start replicas: those that have begun, and those that have returned.
+    /// The numbers of calls that start replicas: the calls that have begun, and the calls that have returned.
     starts_begun: AtomicU64,
     starts_ended: AtomicU64,
     state: Mutex<State>,
@@ -37,7 +37,7 @@ pub(super) struct CatchUp {
 
 #[derive(Default)]
 struct State {
-    /// The counts of start calls and replica failures as of which `behind` and `has_failed` were listed.
+    /// The counts of start calls and replica failures at the time when `behind` and `has_failed` were computed.
     listed_at: Option<(u64, u64)>,
     behind: Vec<Behind>,
     has_failed: bool,
@@ -72,15 +72,15 @@ impl NodeHost {
     ///
     /// After a restart, the result stays `false` until the host has the [managed](crate::Factory) replicas that it
     /// gained while it was down, such as the children of splits. If the factory of such a member is missing, the member
-    /// counts only while the peers show that it is needed.
+    /// affects the result only while the peers show that the member is needed.
     ///
     /// Poll this method: a replica of an idle group may have to ask its leader, and only a later call sees the answer.
     ///
     /// Each call asks about at most 1,024 groups, so poll often if a host has many more. Start all unmanaged replicas
     /// in one call, because the host can count as caught up between two starts.
     ///
-    /// A member whose data is lost does not count, because its host must run before the member can be repaired. So only
-    /// `drain` and the cluster's health show whether the groups can spare another host.
+    /// A member whose data is lost does not affect the result, because its host must run before the member can be
+    /// repaired. So only `drain` and the cluster's health show whether the groups can spare another host.
     pub fn is_caught_up(&self) -> bool {
         let (catch_up, counters) = (&self.inner.catch_up, &self.inner.shared.counters);
         let starts = catch_up.starts_ended.load(Ordering::SeqCst);
@@ -126,9 +126,9 @@ impl NodeHost {
     /// before the next host is restarted.
     ///
     /// # Errors
-    /// Returns the groups that have not caught up, sorted, when `timeout` elapses or the host fails or closes. They
-    /// include the groups whose replica is missing or was stopped by a failure and, if no replica has been started yet,
-    /// all stored groups.
+    /// Returns the groups that have not caught up, sorted, when `timeout` elapses or the host fails or closes. The list
+    /// includes each group whose replica is missing or was stopped by a failure. If no replica has been started yet,
+    /// the list includes all stored groups.
     pub fn wait_caught_up(&self, timeout: Duration) -> Result<(), Vec<GroupId>> {
         let until = after(timeout);
         while !self.is_caught_up() {
@@ -150,7 +150,7 @@ impl NodeHost {
         Ok(())
     }
 
-    /// The groups whose replica a failure has stopped, or has kept from starting.
+    /// The groups whose replica has stopped or could not start because of a failure.
     fn broken_groups(&self) -> Vec<GroupId> {
         let corrupt = self.inner.starter().map_or_else(Vec::new, |starter| starter.quarantined());
         let unstarted = corrupt.into_iter().map(|replica| replica.group).chain(self.inner.node.unstarted_groups());
@@ -165,7 +165,8 @@ impl NodeHost {
 }
 
 impl Behind {
-    /// Returns whether the replica runs and is still behind. Requests a read index if it needs one and may.
+    /// Returns whether the replica runs and is still behind. Requests a read index if the replica needs one and
+    /// `reads_left` allows it.
     fn poll(&mut self, reads_left: &mut usize) -> bool {
         let Some(replica) = self.replica.upgrade().filter(|replica| !replica.is_closed()) else { return false };
         let published = &replica.published;

@@ -1,7 +1,7 @@
 //! Host shutdown: moves leaders away and completes requests, then waits for threads, pool jobs and concurrent API
 //! calls.
 //!
-//! Invariant: after a clean shutdown, none of them holds the log store or, through it, the directory lock. Nor
+//! Invariant: after a clean shutdown, no thread, job or call holds the log store, which owns the directory lock. Nor
 //! does any handle hold a state machine or a factory.
 
 use super::{Inner, NodeHost};
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 const DROP_DEADLINE: Duration = Duration::from_secs(5);
 /// How long an abort waits for the host's threads.
 const ABORT_DEADLINE: Duration = Duration::from_secs(10);
-/// How long a closing host waits for a peer to acknowledge that.
+/// How long a closing host waits for a peer to acknowledge the closing notice.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extra time for threads to exit after the request deadline, and again for jobs to finish their last step.
 const GRACE: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ impl Inner {
         self.stop(threads, after(ABORT_DEADLINE))
     }
 
-    /// Waits for the call that is closing the host, unless that call waits for this thread.
+    /// Waits for the first close of the host to finish, unless that close is waiting for this thread.
     fn await_closed(&self, deadline: Instant) -> Result<(), CloseError> {
         let (thread, prefix) = (std::thread::current(), format!("lb{}-", self.shared.config.host));
         let is_own = thread.name().is_some_and(|name| name.starts_with(&prefix));
@@ -52,15 +52,15 @@ impl Inner {
         if is_over() { Ok(()) } else { Err(CloseError::InUse) }
     }
 
-    /// Tells the other hosts that this is no crash, and waits until the clients in other processes have stopped sending
-    /// requests here. Returns whether that took less than the timeout.
+    /// Tells the other hosts that this host is closing and has not crashed. Then waits until the clients in other
+    /// processes have stopped sending requests here. Returns whether the wait ended before the timeout.
     fn dismiss_clients(&self, deadline: Instant) -> bool {
         let until = deadline.min(after(NOTICE_TIMEOUT));
         let rpc = self.node.rpc();
         let peers = rpc.hosts().into_iter().filter(|host| !rpc.is_unreachable(*host));
         let mut notices = self.shared.calls.announce_closing(peers, NOTICE_TIMEOUT);
         notices.extend(self.external_clients.lock().iter().flat_map(|it| it.announce_closing(NOTICE_TIMEOUT)));
-        // A failed or stalled poller would never resolve them.
+        // A failed or stalled poller would never resolve the notices.
         wait_until(until, || {
             notices.retain_mut(|notice| Pin::new(notice).poll(&mut Context::from_waker(Waker::noop())).is_pending());
             notices.is_empty()
@@ -126,8 +126,8 @@ impl Inner {
         in_use.map_or(Ok(()), |(group, replica)| Err(CloseError::Machine { group, replica }))
     }
 
-    /// Drops the remaining jobs between steps; queued behind a stalled job, they would hold the store forever. A step
-    /// that does not finish may also hold the store, so it is an error.
+    /// Drops the remaining jobs between their steps. A job that is queued behind a stalled job would otherwise hold the
+    /// store forever. A step that does not finish may also hold the store, so it is an error.
     fn drop_jobs(&self) -> Result<(), CloseError> {
         self.pools.iter().for_each(RayonSpawner::close);
         // An export gets this long to remove its partial files. Its volume may hang, which does not fail the close.
@@ -144,7 +144,7 @@ impl Inner {
     }
 }
 
-/// Closes the host when the application drops its last handle, although the host's own threads still have theirs.
+/// Closes the host when the application drops its last handle, even if the host's own threads still hold handles.
 pub(super) struct Owner(Arc<Inner>);
 
 impl NodeHost {
@@ -159,12 +159,13 @@ impl NodeHost {
         Self { inner: Arc::clone(&self.inner), _owner: None }
     }
 
-    /// Runs the work of one of the host's own threads, whose panic fails the host.
+    /// Runs the work of one of the host's own threads. A panic in `work` fails the host.
     pub(crate) fn run_vital(&self, work: impl FnOnce()) {
         self.inner.shared.fail_on_panic(work);
     }
 
-    /// Returns a source of such handles for a service. The host owns its services, so a handle would form a cycle.
+    /// Returns a function that gives internal handles to a service. The host owns its services, so a stored handle
+    /// would form a reference a cycle.
     pub(super) fn weak_handle(&self) -> impl Fn() -> Option<Self> + use<> {
         let inner = Arc::downgrade(&self.inner);
         move || Some(Self { inner: inner.upgrade()?, _owner: None })

@@ -31,7 +31,7 @@ pub struct KnownHost {
     pub host: HostId,
     /// The address in use. `None` for a retired host, and for a host that only a custom transport knows.
     pub address: Option<Address>,
-    /// Where that address comes from.
+    /// Where `address` comes from.
     pub source: Option<AddressSource>,
     /// The host's zone. The zone and the metadata arrive by gossip, shortly after the address of a new host.
     pub zone: Option<String>,
@@ -216,7 +216,8 @@ impl NodeHost {
         hosts.into_iter().map(describe).collect()
     }
 
-    /// Whether seeds have told this host of others, and none has connected in return, as before its store is approved.
+    /// Whether this host has learned of other hosts from its seeds, but none of those hosts has connected back. This
+    /// happens before the host's store is approved.
     pub(super) fn awaits_admission(&self) -> bool {
         let Some(tcp) = self.inner.transport.tcp() else { return false };
         let ((table, _), local) = (tcp.gossiped(), self.inner.shared.config.host);
@@ -226,12 +227,12 @@ impl NodeHost {
             && !peers.any(|host| tcp.is_connected_both_ways(host))
     }
 
-    /// Whether this host knows another, or can learn of one by gossip.
+    /// Whether this host knows another host, or can learn of one by gossip.
     pub(super) fn may_have_peers(&self) -> bool {
         self.inner.discovery.options.gossip || self.inner.node.hosts().len() > 1
     }
 
-    /// Why this host works with none of its peers although some respond, with the remedy.
+    /// Explains why this host has no working peer although some peers respond, and gives the remedy.
     pub(crate) fn disconnection(&self) -> Option<String> {
         let (tcp, (own, peers)) = (
             self.inner.transport.tcp()?,

@@ -31,7 +31,7 @@ impl LeadershipOptions {
 pub struct DrainReport {
     /// The number of leaders that were transferred during the call.
     pub moved: u64,
-    /// The groups that this host still leads, sorted. They will hold an election when it stops.
+    /// The groups that this host still leads, sorted. They will hold an election when this host stops.
     #[serde(serialize_with = "group_ids")]
     pub remaining: Vec<GroupId>,
     /// The groups that have no quorum without this host, sorted. A voter does not count if it lags, is stopped,
@@ -40,7 +40,7 @@ pub struct DrainReport {
     #[serde(serialize_with = "group_ids")]
     pub quorum_at_risk: Vec<GroupId>,
     /// The problems that would keep the host from starting again, now or soon, with their remedies: missing files, TLS
-    /// files that do not load, a certificate that expires soon, or a watch that lags. The texts are for people.
+    /// files that do not load, a certificate that expires soon, or a watch that lags. The texts are human-readable.
     pub warnings: Vec<String>,
     /// Whether a restart may lose the host or its data, because of one of the `warnings`.
     pub restart_at_risk: bool,
@@ -69,9 +69,9 @@ impl NodeHost {
     /// leader, and campaigns only if no other replica wins an election.
     ///
     /// The call blocks until two conditions hold, or until `timeout` elapses. First, every leader that has a possible
-    /// successor has moved. Second, the voters that a quorum needs without this host have caught up or stopped
-    /// advancing. Those voters get at least a second. Leaders that remain are moved in the background when a successor
-    /// is ready. Check [`DrainReport::is_safe`] before you stop the host.
+    /// successor has moved. Second, the other voters have caught up or stopped advancing, if a quorum needs them once
+    /// this host stops. Those voters get at least a second. Leaders that remain are moved in the background when a
+    /// successor is ready. Check [`DrainReport::is_safe`] before you stop the host.
     ///
     /// Leaders go evenly to the other voters, or to a group's preferred leader. Each step worker starts at most 3,200
     /// transfers per second, and has at most 64 in flight. The call waits for a successor that is catching up, but not
@@ -142,7 +142,7 @@ impl Inner {
         }
     }
 
-    /// Whether the drain has come this far, or was cancelled.
+    /// Whether the drain has reached `progress`, or was cancelled.
     fn has_drained(&self, progress: DrainProgress) -> bool {
         let leadership = &self.shared.leadership;
         leadership.drain_progress() >= progress || !leadership.is_draining()

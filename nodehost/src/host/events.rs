@@ -32,8 +32,8 @@ pub struct MembershipChange {
 
 /// Receives leader and membership changes of every group but the cluster's catalog.
 ///
-/// All listeners run on one dedicated thread, so a slow listener delays only other events. Beyond 65,536 queued
-/// events, further events are dropped and counted in [`HostInfo::events_dropped`](crate::HostInfo::events_dropped). So
+/// All listeners run on one dedicated thread, so a slow listener delays only other events. When 65,536 events are
+/// queued, further events are dropped and counted in [`HostInfo::events_dropped`](crate::HostInfo::events_dropped). So
 /// a job that must run only at the leader should also check `is_leader`. [`HostEvent::LogFailed`],
 /// [`HostEvent::RolledBack`] and [`HostEvent::ShuttingDown`] are never dropped. A panic in a listener is caught and
 /// logged.

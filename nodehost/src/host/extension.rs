@@ -8,18 +8,18 @@ use std::fmt::Debug;
 /// A layer that adds factories and services to a host. Pass it to
 /// [`NodeHostBuilder::extension`](crate::NodeHostBuilder::extension).
 ///
-/// Only Longboat's own crates implement it: its method is not part of the public API.
+/// Only Longboat's own crates implement this trait, whose method is not part of the public API.
 pub trait Extension: Any + Debug + Send + Sync {
-    /// Called for each opening, before anything is read or written.
+    /// Called each time a host opens, before anything is read or written.
     #[doc(hidden)]
     fn prepare(&self, config: &NodeHostConfig, options: &mut HostOptions) -> Result<ExtensionParts, ConfigError>;
 }
 
 type Start = Box<dyn FnOnce(&Cluster) -> Result<(), Box<dyn Error + Send + Sync>>>;
 
-/// What an extension adds to one opening of a host.
+/// What an extension adds to a host each time the host opens.
 pub struct ExtensionParts {
-    /// Registered after the application's own.
+    /// The factories to register after the application's own factories.
     pub factories: Vec<Factory>,
     /// Runs once the host holds its data directory, and before its managed replicas restart. An error closes the host.
     pub start: Start,

@@ -8,7 +8,7 @@ use longboat_rsm::{Codec, DynMachine, Machine, MachineError, MachineKind, Payloa
 use std::any::TypeId;
 use std::sync::Arc;
 
-/// The longest name.
+/// The size limit of a factory's name.
 const NAME_BYTES_MAX: u64 = 64;
 /// The most factories per host.
 const FACTORIES_MAX: u64 = 256;
@@ -110,8 +110,9 @@ impl Factory {
     ///
     /// `needs` returns the version that introduced a command, which is at most `version`. `needs` must not block. The
     /// command fails with [`NotFinalized`](crate::RequestError::NotFinalized) until
-    /// [`Cluster::finalize_factories`](crate::Cluster::finalize_factories) has found that version on every host that
-    /// has this factory or one of its groups. From then on, a host with a lower version does not open.
+    /// [`Cluster::finalize_factories`](crate::Cluster::finalize_factories) has finalized that version. Finalization
+    /// needs the version on every host that has this factory or one of the factory's groups. From then on, a host with
+    /// a lower version does not open.
     ///
     /// Commands are not checked once `version` is finalized. A host without the factory must call
     /// `Client::declare_version`. That declaration also covers the first commands of the groups that the host creates.
@@ -130,7 +131,7 @@ impl Factory {
         Self { version: Some(version), ..self }
     }
 
-    /// Sets how a state machine's own storage is deleted. An on-disk state machine requires this.
+    /// Sets how a state machine's own storage is deleted. An on-disk state machine requires this setting.
     ///
     /// `delete` is called after the state machine has closed and the replica's tombstone is durable, and before the
     /// group can start here again. `delete` may be called again after a crash or an error, so it must succeed if there

@@ -5,7 +5,7 @@ use longboat_engine::HostHealth;
 use longboat_raft::HostId;
 
 impl NodeHost {
-    /// Returns the health of this host or a peer, as this host knows it. It sends nothing and does not wait.
+    /// Returns the health of this host or a peer, as this host knows it. The call sends nothing and does not wait.
     ///
     /// Hosts report their health only to the hosts that they share a group with. A host about which nothing is known
     /// counts as fit. [`Cluster::health`](crate::Cluster::health) asks all hosts.

@@ -23,8 +23,8 @@ pub struct ReplicaInfo {
     pub group: GroupId,
     /// The replica's ID.
     pub replica: ReplicaId,
-    /// The replica's role, or `None` if it is joining and has not yet heard from its group. For a stopped replica this
-    /// comes from its snapshot or initial membership, so it may miss a later promotion or demotion.
+    /// The replica's role, or `None` if it is joining and has not yet heard from its group. For a stopped replica the
+    /// role comes from the snapshot or the initial membership, so it may miss a later promotion or demotion.
     pub kind: Option<ReplicaKind>,
     /// The kind of state machine, or `None` for a witness or a stopped replica.
     pub machine: Option<MachineKind>,
@@ -53,9 +53,9 @@ pub struct Resumed<S: Machine> {
 impl NodeHost {
     /// Returns the running and stopped replicas on this host, sorted by group ID.
     ///
-    /// Quarantined replicas are listed in [`HostInfo::quarantined`](crate::HostInfo::quarantined) instead. This waits
-    /// for no worker, but may block reading the log to find the role of a stopped replica that joined and has no
-    /// snapshot.
+    /// Quarantined replicas are listed in [`HostInfo::quarantined`](crate::HostInfo::quarantined) instead. The call
+    /// waits for no worker. But if a stopped replica joined its group and has no snapshot, the call may block while it
+    /// reads that replica's role from the log.
     pub fn replicas(&self) -> Vec<ReplicaInfo> {
         let running = self.running().into_iter().map(|r| {
             let info = r.info();
@@ -151,9 +151,10 @@ impl NodeHost {
 
     /// Blocks until every running replica is ready.
     ///
-    /// A replica is ready when it knows a leader and has applied the commit index that it had when this call first saw
-    /// it with a leader. A joining replica must also have learned the membership. After a restart, that commit index
-    /// may be far behind the group's. Use [`wait_caught_up`](Self::wait_caught_up) to wait for the remaining entries.
+    /// A replica is ready when it knows a leader and has applied a target index. The target is the replica's commit
+    /// index at the moment when this call first sees that the replica has a leader. A joining replica must also have
+    /// learned the membership. After a restart, that commit index may be far behind the group's. Use
+    /// [`wait_caught_up`](Self::wait_caught_up) to wait for the remaining entries.
     ///
     /// # Errors
     /// Returns the groups that are not ready when `timeout` elapses, sorted. A replica that was stopped by a failure

@@ -34,8 +34,8 @@ impl NodeHost {
         self.inner.metrics_listener.lock().as_ref().map(|listener| listener.address())
     }
 
-    /// Returns cumulative request counts and latencies. This takes no lock, and its cost does not depend on the number
-    /// of groups.
+    /// Returns cumulative request counts and latencies. The call takes no lock, and its cost does not depend on the
+    /// number of groups.
     pub fn activity(&self) -> Activity {
         Activity::of(&self.inner.shared)
     }
@@ -61,8 +61,8 @@ impl NodeHost {
         }
     }
 
-    /// Whether peers that can be asked have yet to say if they have fenced this host. One that is down does not count,
-    /// or the first host of a new cluster would never be ready.
+    /// Whether a reachable peer has yet to report if it has fenced this host. A peer that is down does not count,
+    /// because otherwise the first host of a new cluster would never be ready.
     fn awaits_fence_reports(&self, reports: &FenceReports) -> bool {
         if !reports.is_settled() {
             return self.may_have_peers();
@@ -84,7 +84,8 @@ impl NodeHost {
     }
 }
 
-/// Binds the listener's address, if there is one. This comes before the host opens, so a bad address changes nothing.
+/// Binds the listener's address, if there is one. The address is bound before the host opens, so a bad address changes
+/// nothing.
 pub(super) fn bind(options: &MetricsOptions) -> Result<Option<Bound>, OpenError> {
     let bind = |address| Bound::new(address, options).map_err(|source| OpenError::Metrics { address, source });
     options.listen_address.map(bind).transpose()

@@ -182,8 +182,8 @@ pub struct HostInfo {
     pub violations: u64,
     /// The number of replicas stopped by a state machine failure.
     pub machine_failures: u64,
-    /// Stalled state machines: first those over [`NodeHostConfig::apply_stall_ms`], then those over
-    /// [`NodeHostConfig::snapshot_stall_ms`], each ordered oldest first.
+    /// Stalled state machines: first the calls that exceed [`NodeHostConfig::apply_stall_ms`], then the calls that
+    /// exceed [`NodeHostConfig::snapshot_stall_ms`]. Each part is ordered oldest first.
     pub stalled: Vec<StalledMachine>,
     /// The total size of the log entries and queued proposals that replicas hold in memory.
     pub log_memory_bytes: u64,
@@ -311,7 +311,7 @@ impl NodeHost {
         let engine = config.engine(&options, incarnation ^ config.host_id.0.rotate_left(48), incarnation);
         let layout = layout(&config);
         let notifiers = layout.notifiers(&engine);
-        // Each rate-limited save occupies a thread, so keep one more for transfers and recovery.
+        // Each rate-limited save occupies a thread, so keep one more thread for transfers and recovery.
         let enough = SNAPSHOT_THREADS.max(config.snapshot_saves_max + 1);
         let snapshot_threads = if config.snapshot_workers > 0 { config.snapshot_workers } else { enough };
         let spawner = RayonSpawner::new(&format!("lb{}-snap", config.host_id), snapshot_threads)?;
@@ -418,7 +418,7 @@ impl NodeHost {
         config: GroupConfig,
         machine: impl FnOnce() -> S,
     ) -> Result<Group<S>, StartError> {
-        // First, because `machine` may open the storage that a stopping replica still holds.
+        // Wait for the stop first, because `machine` may open the storage that a stopping replica still holds.
         self.await_stops([config.group]);
         let mut started = self.start_now([(start, config, machine())])?;
         Ok(started.pop().expect("one was started"))
@@ -490,7 +490,7 @@ impl NodeHost {
         &self,
         replicas: Vec<ReplicaSpec<S>>,
     ) -> Vec<(GroupId, Result<Group<S>, StartError>)> {
-        // On this thread, because only it knows whether it may wait.
+        // Wait on the calling thread, because only this thread knows whether it is allowed to wait.
         self.await_stops(replicas.iter().map(|(_, config, _)| config.group));
         let start = |spec: ReplicaSpec<S>| (spec.1.group, self.start_now([spec]).map(|mut started| started.remove(0)));
         let threads = if S::KIND == MachineKind::OnDisk { self.inner.shared.config.opens_max } else { 1 };
@@ -607,7 +607,8 @@ impl NodeHost {
     /// Removes a peer that no longer has replicas. Its connections are closed, and no new connections are made or
     /// accepted.
     ///
-    /// With gossip, this removes only the static address; use [`retire_host`](Self::retire_host) to remove the host.
+    /// With gossip, the call removes only the static address; use [`retire_host`](Self::retire_host) to remove the
+    /// host.
     pub fn remove_peer(&self, host: HostId) {
         self.inner.discovery.directory.remove_static(host);
     }

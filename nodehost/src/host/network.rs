@@ -83,8 +83,8 @@ impl NodeHostBuilder {
     /// Give each `TrafficClass` its own queue and connection, or snapshots will delay heartbeats and cause elections.
     ///
     /// The host wraps each frame in an envelope. `deliver` refuses a corrupt or misrouted frame, which
-    /// `TransportStats::closed_bad` counts. Late frames of a peer's previous run are dropped. Each class has a receive
-    /// queue of `transport.receive_queue_bytes_max`; an empty queue accepts any frame.
+    /// `TransportStats::closed_bad` counts. Late frames of a peer's previous incarnation are dropped. Each class has a
+    /// receive queue of `transport.receive_queue_bytes_max`; an empty queue accepts any frame.
     ///
     /// # Limits
     ///
@@ -160,7 +160,7 @@ impl fmt::Debug for NetworkParts {
 /// The transport of an open host.
 pub(super) enum Network {
     Tcp(Arc<TcpTransport>),
-    /// With the configured listen address, which is not bound.
+    /// A custom transport, with the configured listen address. That address is not bound.
     Custom(Arc<Adapter>, SocketAddr),
 }
 

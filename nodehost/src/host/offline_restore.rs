@@ -1,4 +1,4 @@
-//! What an offline restore or import by a release up to 0.1.4 has left in a data directory.
+//! Handles the leftovers of an offline restore or import that a release up to 0.1.4 ran in a data directory.
 //!
 //! Invariant: a directory whose restore has not passed that release's checks does not serve, and keeps its data.
 
@@ -9,7 +9,7 @@ use longboat_logdb::GroupState;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Begins the name of the file that exists while a restore writes.
+/// The name prefix of the marker file that exists while a restore is writing.
 const MARKER_PREFIX: &str = "restoring-";
 
 /// Whether a restore was interrupted, or has replicas that await their check. The timeline's record tells the rest.
@@ -24,7 +24,7 @@ pub(super) fn is_unfinished(disk: &SharedDisk, dir: &Path, groups: &[GroupState]
     Ok(groups.iter().any(|state| !state.removed && waits(state)) || disk.list(dir)?.iter().any(is_marker))
 }
 
-/// Whether the replica belongs to a later incarnation of a group that is recorded as deleted.
+/// Whether the replica belongs to a later epoch of a group that is recorded as deleted.
 fn outlives_deletion(placement: &PlacementFile, state: &GroupState) -> bool {
     let deleted = placement.deleted(state.group).map(|deleted| deleted.history().epoch());
     !state.removed && state.snapshot.is_some() && deleted.is_some_and(|epoch| epoch < state.bootstrap.epoch)

@@ -17,7 +17,8 @@ impl NodeHost {
     /// Restarts the stopped replicas that a [`Factory`](crate::Factory) manages, and returns the replicas that fail to
     /// start.
     ///
-    /// Opening the host does this and logs the failures, so call it only to retry. Blocks while logs are read.
+    /// Opening the host also restarts these replicas and logs the failures, so call this method only to retry. Blocks
+    /// while logs are read.
     pub fn resume_managed(&self) -> Vec<(GroupId, StartError)> {
         let has_factories = !self.inner.shared.factories.names().is_empty();
         let _starting = has_factories.then(|| self.starting());

@@ -1,4 +1,4 @@
-//! Closes the stored values of an existing host to other users.
+//! Makes the stored data of an existing host inaccessible to other users.
 
 use crate::NodeHostConfig;
 use longboat_cluster::backup::SPOOL_DIR;
@@ -10,7 +10,7 @@ pub(super) fn restrict_stored(config: &NodeHostConfig) -> io::Result<()> {
     for name in ["journal", "kv", "snapshots", SPOOL_DIR] {
         restrict(&config.data_dir.join(name))?;
     }
-    // A custom file system has no such directory here.
+    // With a custom file system, the operating system does not have this directory.
     for entry in config.journal_dir.iter().flat_map(fs::read_dir).flatten() {
         let entry = entry?;
         if entry.file_type()?.is_file() {

@@ -8,7 +8,7 @@ use longboat_engine::PeerFile;
 use std::sync::Arc;
 
 impl NodeHost {
-    /// Starts answering executors, and the controller.
+    /// Starts the controller, and starts answering the executors of rebalancing plans.
     pub(super) fn with_planner(self, file: PeerFile, zone: Option<String>) -> Result<Self, OpenError> {
         let local = self.weak_handle();
         let retire = move |host| {

@@ -1,4 +1,4 @@
-//! `serve`: the life of a process that is a host, from its log to its exit code.
+//! `serve`: runs a host's process, from setting up logging to returning the exit code.
 
 mod log;
 
@@ -16,9 +16,9 @@ use tracing::Printable;
 
 /// The time between two checks for a signal or a failure.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a signal lets the host close.
+/// How long the host may take to close after a signal.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(25);
-/// How long a failed host may close. Its disk may never answer.
+/// How long a failed host may take to close. Its disk may never answer.
 const FAILED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The exit code of a process that SIGINT has ended, as shells report it.
 const INTERRUPTED: i32 = 128 + SIGINT;

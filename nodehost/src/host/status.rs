@@ -12,7 +12,7 @@ const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeHost {
     /// Returns one row for each replica on this host, sorted by group ID, including stopped, failed and quarantined
-    /// replicas. This wakes no quiesced group.
+    /// replicas. The call wakes no quiesced group.
     ///
     /// Blocks while the step workers summarize their replicas, 1,024 per round, so the rows are not from one instant.
     /// If a worker does not answer for 5 seconds, its replicas have [`Problem::WorkerStalled`](crate::Problem) and only
@@ -35,8 +35,9 @@ impl Replica {
     /// Resolves to this replica's status: its role and indexes, the progress of each follower if it leads, and a
     /// diagnosis with a cause and a remedy for each problem.
     ///
-    /// The replica's step worker answers from local state in its next round. This needs no quorum, sends no message and
-    /// does not wake a quiesced group. After the replica has stopped, it resolves at once and tells of any failure.
+    /// The replica's step worker answers from local state in its next round. The call needs no quorum, sends no message
+    /// and does not wake a quiesced group. After the replica has stopped, the call resolves at once and reports any
+    /// failure.
     ///
     /// # Errors
     /// Returns [`RequestError::Busy`] if 1,024 admin requests are queued. Resolves to [`RequestError::Stopped`] if the

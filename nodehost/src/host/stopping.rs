@@ -13,7 +13,8 @@ use std::time::Duration;
 
 /// The longest wait for a stop that is known to be coming. It may include an election, or closing on-disk storage.
 const STOP_WAIT: Duration = Duration::from_secs(30);
-/// The longest wait to learn whether a replica is still a member. All of it is spent if its leader does not answer.
+/// The longest wait to learn whether a replica is still a member. The whole time is spent if the replica's leader does
+/// not answer.
 const MEMBERSHIP_WAIT: Duration = Duration::from_secs(5);
 
 impl NodeHost {
@@ -22,7 +23,8 @@ impl NodeHost {
         groups.into_iter().for_each(self.stop_waiter());
     }
 
-    /// Returns a function that does so for one group. Its calls share a time limit, which begins with the first wait.
+    /// Returns a function that waits until one group's stopping replica has stopped. All calls of the function share a
+    /// time limit, which begins with the first wait.
     pub(super) fn stop_waiter(&self) -> impl FnMut(GroupId) {
         let mut deadline = None;
         move |group| {

@@ -20,7 +20,7 @@ pub(super) struct Tls {
     deployment_id: u64,
     address: SocketAddr,
     allows_plaintext: bool,
-    /// Held during a change, so that it and the transport agree.
+    /// Locked during a change, so that the state and the transport agree.
     state: Mutex<State>,
 }
 
@@ -118,8 +118,8 @@ impl NodeHost {
         tls.replace(&mut tls.state.lock(), options, self.inner.transport.tcp())
     }
 
-    /// Reads the current TLS files now, like [`NodeHost::set_tls`] with unchanged options. The host also does this by
-    /// itself when they change; see [`TlsOptions::reload_interval_ms`].
+    /// Reads the current TLS files now, like [`NodeHost::set_tls`] with unchanged options. The host also reloads the
+    /// files by itself when they change; see [`TlsOptions::reload_interval_ms`].
     ///
     /// # Errors
     /// See [`NodeHost::set_tls`]. Also fails if TLS is off.

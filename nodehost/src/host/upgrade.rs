@@ -8,8 +8,8 @@ impl NodeHost {
     /// Ends a rolling upgrade by finalizing [`FEATURE_LEVEL`]. **Afterwards no host can be rolled back to a build of a
     /// lower level.**
     ///
-    /// Call this on one host once all hosts run this build. It blocks until the store's new version is durable. The
-    /// other hosts follow with the next frame that they receive; see [`finalized_level`](Self::finalized_level).
+    /// Call this on one host once all hosts run this build. The call blocks until the store's new version is durable.
+    /// The other hosts follow with the next frame that they receive; see [`finalized_level`](Self::finalized_level).
     /// Repeating the call is harmless. A cluster whose data directories were all created by this build finalizes by
     /// itself.
     ///

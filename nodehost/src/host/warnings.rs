@@ -42,7 +42,7 @@ pub(super) struct Checks {
     backlog_share_bytes: u64,
 }
 
-/// The parts of a store that exist for as long as it does. A host that has them open does not notice their deletion.
+/// The files that exist for the whole life of a store. A host that has these files open does not notice their deletion.
 struct StoreFiles {
     disk: SharedDisk,
     identity: PathBuf,
@@ -94,8 +94,8 @@ impl StoreFiles {
         self.disk.open_read(path).and_then(|file| file.len()).is_ok_and(|len| len == 0)
     }
 
-    /// Checks the length, header and footer of the next snapshots. It stays at a corrupt one, so every check reports
-    /// that.
+    /// Checks the length, header and footer of the next snapshots. The scan does not advance past a corrupt snapshot,
+    /// so every check reports that snapshot.
     fn corrupt_snapshot(&self, host: &HostShared, snapshots: &SnapshotStore) -> Option<HostWarning> {
         let (first, mut replicas) = (*self.last_opened.lock(), host.registry.running());
         replicas.retain(|own| needed_snapshot(own).is_some());
@@ -109,12 +109,13 @@ impl StoreFiles {
     }
 }
 
-/// The snapshot that a running replica would restart from. One that has lost its state reports that itself.
+/// The snapshot that a running replica would restart from. A replica that has lost its state reports the loss itself.
 fn needed_snapshot(replica: &GroupShared) -> Option<Index> {
     replica.published.snapshot_file().filter(|_| !replica.is_closed() && !replica.published.needs_snapshot())
 }
 
-/// Returns what `check` finds in that snapshot, unless the replica has replaced it or was removed meanwhile.
+/// Returns what `check` finds in the snapshot that the replica would restart from, unless the replica has replaced that
+/// snapshot or was removed meanwhile.
 fn check_snapshot<T>(replica: &GroupShared, check: impl FnOnce(Index) -> Option<T>) -> Option<T> {
     let index = needed_snapshot(replica)?;
     check(index).filter(|_| needed_snapshot(replica) == Some(index))
@@ -138,7 +139,8 @@ impl NodeHost {
             let checks = local().map(|host| host.start_checks());
             async move {
                 let Some([files, tls]) = checks else { return Vec::new() };
-                // The rest of the time is for the reply, so that a check which hangs does not hide the other.
+                // The rest of the time is for the reply, so that a check which hangs does not hide the result of the
+                // other check.
                 let end = node.rpc().after(node.rpc().until(call.deadline) * 3 / 4);
                 let left = || node.rpc().until(end);
                 let mut warnings = joined([within(&node, files, left()).await, within(&node, tls, left()).await]);
@@ -165,7 +167,7 @@ impl NodeHost {
         let (host, snapshots, starter) = (Arc::clone(&self.inner.shared), self.inner.snapshots.clone(), self.starter());
         let (added, backlog_share_bytes) = (self.inner.node.file_checks(), checks.backlog_share_bytes);
         let files = self.start_check(&checks.files, move |files| {
-            // Closing waits for the starter, so that is released before the snapshots are checked.
+            // Closing waits for the starter, so the starter is released before the snapshots are checked.
             let in_log = starter.and_then(|starter| starter.missing_log_file());
             let missing = files.missing(&host).or(in_log).or_else(|| missing_snapshot(&host, &snapshots));
             let missing = missing.map(|path| HostWarning::FilesMissing(path.display().to_string()));
@@ -207,7 +209,7 @@ async fn within(node: &Node, mut check: Check, timeout: Duration) -> Option<Vec<
     .await
 }
 
-/// Each is `None` if its check has not finished.
+/// An element of `checks` is `None` if its check has not finished.
 fn joined(checks: [Option<Vec<HostWarning>>; 2]) -> Vec<HostWarning> {
     let unchecked = checks.contains(&None).then_some(HostWarning::Unchecked);
     checks.into_iter().flatten().flatten().chain(unchecked).collect()

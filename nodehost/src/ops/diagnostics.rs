@@ -1,6 +1,6 @@
 //! A host's part of a debug bundle: its status, metrics and settings.
 //!
-//! Invariant: it has no key, no log entry and no text from a state machine or an application.
+//! Invariant: the bundle has no key, no log entry and no text from a state machine or an application.
 
 use super::admin;
 use crate::{HostOptions, NodeHost, NodeHostConfig};
@@ -24,7 +24,7 @@ impl Method for Collect {
     type Reply = BTreeMap<String, String>;
 }
 
-/// The settings without the application's metadata. Those of TLS are only the paths of its files.
+/// The settings without the application's metadata. The TLS settings are only the paths of its files.
 pub(crate) fn settings(config: &NodeHostConfig, options: &HostOptions) -> Value {
     let mut options = options.clone();
     options.discovery.metadata.values_mut().for_each(|value| "(omitted)".clone_into(value));
@@ -45,7 +45,7 @@ pub(crate) fn serve(
     let settings = Arc::new(settings);
     node.serve(move |_, Collect, _| {
         let (host, settings, (files, mut reply)) = (host(), Arc::clone(&settings), Reply::new(NEVER));
-        // Collecting waits for the step workers, which the poller must not.
+        // Collecting waits for the step workers, so it must not run on the poller.
         let collect = move || reply.resolve(Ok(host.map(|host| collect(&host, &settings)).unwrap_or_default()));
         if let Err(error) = std::thread::Builder::new().name("lb-bundle".to_owned()).spawn(collect) {
             tracing::warn!(%error, "cannot spawn a thread for a debug bundle");

@@ -52,7 +52,7 @@ fn measure(dir: &Path, duration: Duration) -> io::Result<DiskReport> {
     }
     // With a leading dot, so that a host that creates its store here ignores it.
     let name = tempfile::Builder::new().prefix(".longboat-checkdisk").tempfile_in(dir)?.into_temp_path();
-    // As for a segment. Where this fails, the journal's writes are copy-on-write too.
+    // Turn off copy-on-write, as for a journal segment. Where that fails, the journal's writes are copy-on-write too.
     let _ = RealDisk.overwrite_in_place(&name);
     let mut file = RealDisk.open(&name)?;
     // The first direct write opens the file again by name.

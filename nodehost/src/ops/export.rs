@@ -91,7 +91,7 @@ pub fn export_latest_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path
 }
 
 /// Whether the group may have a command or a split after its snapshot at `index`. Only the log of a lone voter can show
-/// that it has none.
+/// that there is no such entry.
 fn may_have_writes_after(log: &dyn LogReader, state: &GroupState, mut index: Index) -> bool {
     let members = state.snapshot.iter().map(|snapshot| &snapshot.meta.membership);
     if members.flat_map(Membership::all_voters).any(|voter| voter != state.bootstrap.replica) {

@@ -26,7 +26,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct ExportReader {
     reader: SnapshotReader,
-    /// The unread part of a block of the current file, once the state is passed.
+    /// The unread part of a block of the current file, once the reader has moved past the state.
     part: Option<Cursor<Vec<u8>>>,
 }
 

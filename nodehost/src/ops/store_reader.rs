@@ -70,14 +70,15 @@ pub struct StoreInfo {
     pub host: HostId,
     /// The store ID.
     pub store: StoreId,
-    /// The feature level below which builds refuse the store. An older store shows the level that it gets when it
-    /// opens.
+    /// The feature level below which builds refuse the store. If the store has an earlier format, this field is the
+    /// level that the store gets when a host opens it.
     pub finalized_level: u32,
     /// The last journal record that has been checkpointed.
     pub checkpoint_record: u64,
     /// The last complete journal record.
     pub last_record: u64,
-    /// Whether an incomplete write follows that record. This is normal after a crash: it was never acknowledged.
+    /// Whether an incomplete write follows `last_record`. Such a write is normal after a crash, and was never
+    /// acknowledged.
     pub torn_tail: bool,
     /// The number of journal segments in use.
     pub segments: u64,
@@ -95,7 +96,7 @@ pub struct StoredGroup {
     pub replica: Option<ReplicaId>,
     /// Whether the replica was removed. Only its ID is then known.
     pub removed: bool,
-    /// The corrupt journal record, if the replica is quarantined. Only its ID is then known.
+    /// The corrupt journal record, if the replica is quarantined. Only the replica's ID is then known.
     pub quarantined: Option<u64>,
     /// The group's epoch.
     pub epoch: GroupEpoch,
@@ -189,8 +190,8 @@ impl StoreReader {
         self.state(group).map(StoredGroup::of)
     }
 
-    /// Returns the children that the replica's latest snapshot and its log name, oldest first. A split whose outcome is
-    /// not in the log counts as accepted. See also [`Replica::children`](crate::Replica::children).
+    /// Returns the group's children, oldest first, as recorded in the replica's latest snapshot and log. A split whose
+    /// outcome is not in the log counts as accepted. See also [`Replica::children`](crate::Replica::children).
     ///
     /// # Errors
     /// Fails if the store has no replica of `group`, or its snapshot or log cannot be read.

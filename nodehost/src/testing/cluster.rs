@@ -21,7 +21,7 @@ use tempfile::TempDir;
 const HOSTS: RangeInclusive<u64> = 1..=16;
 const GROUPS: RangeInclusive<u64> = 1..=10_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a replica that claims to lead has to prove it, before the others are asked again.
+/// How long a replica that claims to lead has to prove it, before the other replicas are asked again.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The least time that the hosts get to found the cluster, however short the timeout of its calls is.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,16 +53,16 @@ pub struct Cluster<S> {
 
 /// How a host gets its replicas.
 enum Replicas<S> {
-    /// The cluster starts one of each group.
+    /// The cluster starts one replica of each group on the host.
     Started(Box<dyn Fn(&Storage) -> S + Send + Sync>),
-    /// The application gives it factories.
+    /// The application gives the host factories.
     Managed(Box<Configure>),
 }
 
 type Configure = dyn Fn(&Storage, NodeHostBuilder) -> NodeHostBuilder + Send + Sync;
 
 struct Node {
-    /// First, so that it closes before its directories are deleted.
+    /// Declared first, so that the host closes before its directories are deleted.
     host: Option<NodeHost>,
     storages: Vec<Storage>,
     dir: TempDir,
@@ -216,7 +216,7 @@ impl<S: Machine> Cluster<S> {
         self.nodes.keys().copied().collect()
     }
 
-    /// Returns a running host, for the rest of the API. A restart replaces it.
+    /// Returns a running host, for the rest of the API. A restart replaces the returned host.
     ///
     /// # Errors
     /// Fails if the host is unknown or down.
@@ -224,7 +224,7 @@ impl<S: Machine> Cluster<S> {
         self.node(host)?.host.as_ref().ok_or(ClusterError::Down(host))
     }
 
-    /// Returns a handle to the replica of `group` on `host`. A restart invalidates it.
+    /// Returns a handle to the replica of `group` on `host`. A restart invalidates the handle.
     ///
     /// # Errors
     /// Fails if the host is unknown or down, or does not run the group.
@@ -288,7 +288,7 @@ impl<S: Machine> Cluster<S> {
         Ok(())
     }
 
-    /// Cuts all links between the hosts in `side` and the others, in addition to those already cut.
+    /// Cuts all links between the hosts in `side` and all other hosts. Links that are already cut stay cut.
     ///
     /// # Errors
     /// Fails, and cuts nothing, if a host is unknown.
@@ -331,8 +331,8 @@ impl<S: Machine> Cluster<S> {
         Ok(self.take(host)?.close(self.settings.timeout)?)
     }
 
-    /// Opens a crashed or stopped host from its directory, and starts its original replicas with new state machines,
-    /// except those that were removed. Partitions stay in effect.
+    /// Opens a crashed or stopped host from its directory, and starts its original replicas with new state machines.
+    /// Removed replicas are not started. Partitions stay in effect.
     ///
     /// # Errors
     /// Fails if the host is unknown or running, or cannot start.
@@ -361,7 +361,7 @@ impl<S: Machine> Cluster<S> {
             Replicas::Managed(configure) => configure(&node.storages[0], builder).open()?,
             Replicas::Started(_) => builder.open()?,
         };
-        // The network ignores addresses, but operations on the cluster ask only the hosts that have one.
+        // The network ignores addresses, but operations on the cluster ask only the hosts that have an address.
         let peers = self.nodes.keys().filter(|peer| **peer != host);
         peers.for_each(|peer| opened.set_peer_address(*peer, opened.local_address()));
         self.nodes.entry(host).and_modify(|node| node.host = Some(opened));

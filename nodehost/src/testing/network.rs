@@ -1,6 +1,7 @@
 //! The in-memory network of a test cluster.
 //!
-//! Invariant: a frame is delivered under the lock, so none enters a link after the call that cuts it has returned.
+//! Invariant: a frame is delivered under the lock, so no frame enters a link once the call that cuts the link has
+//! returned.
 
 use crate::{CustomTransport, DeliverError, NodeHostBuilder, SendError, TrafficClass, TransportInbox};
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! A seeded run of an application's state machine on simulated hosts: its settings and results.
 //!
-//! Invariant: a run reads no real clock and no other randomness than its seed, and uses one thread.
+//! Invariant: a run reads no real clock and no randomness except from its seed, and uses one thread.
 
 mod host;
 mod observed;
@@ -22,7 +22,7 @@ use std::time::Duration;
 const SEED_VARIABLE: &str = "LONGBOAT_SEED";
 const SEEDS: Range<u64> = 0..20;
 const DEFAULT_COMMANDS: u64 = 200;
-/// Commands per seed. The expected output and answers of each stay in memory.
+/// Commands per seed. The expected output and answers of each command stay in memory.
 const COMMANDS: RangeInclusive<u64> = 1..=100_000;
 
 type QueryGenerator<S> = Arc<dyn Fn(&mut Random) -> <S as Machine>::Query + Send + Sync>;
@@ -30,8 +30,8 @@ type QueryGenerator<S> = Arc<dyn Fn(&mut Random) -> <S as Machine>::Query + Send
 /// Runs your state machine on three simulated hosts, through crashes, power losses, partitions and snapshots.
 ///
 /// A *reference* instance applies each committed command once, without faults. After every batch, recovery and restart,
-/// a replica must agree with it on outputs, on the answers to generated queries and, if implemented, on `state_hash`.
-/// The hosts run the production engine on the calling thread, so a seed replays exactly.
+/// a replica must agree with the reference on outputs, on the answers to generated queries and, if implemented, on
+/// `state_hash`. The hosts run the production engine on the calling thread, so a seed replays exactly.
 ///
 /// A seed takes a snapshot every 5 to 40 entries, and crashes hosts at writes inside `apply_batch`, `sync`, `recover`
 /// and `open`. Two queries that both fail count as equal. A real directory is copied at each crash, which undoes the
@@ -127,7 +127,7 @@ where
         }
     }
 
-    /// Sets a command that every replica applies before any other, as
+    /// Sets a command that every replica applies before any other command, as
     /// [`NewGroup::first_command`](crate::NewGroup::first_command) does.
     pub fn first_command(self, command: &S::Command) -> Self {
         let mut encoded = BytesMut::new();
@@ -157,7 +157,7 @@ where
         Self { commands, ..self }
     }
 
-    /// Runs each seed, or only the one in the environment variable `LONGBOAT_SEED`.
+    /// Runs each seed, or only the seed in the environment variable `LONGBOAT_SEED`.
     ///
     /// # Panics
     /// At the first failure, with its seed, cause and preceding events. Also if `LONGBOAT_SEED` is not a number.
@@ -249,7 +249,7 @@ pub struct Failure {
     pub events: Vec<String>,
 }
 
-/// Where a [`Failure`] was detected. The cause may be earlier: a query can miss a difference that a later one finds.
+/// Where a [`Failure`] was detected. The cause may be earlier: a query can miss a difference that a later query finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FailureKind {

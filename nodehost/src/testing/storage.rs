@@ -52,12 +52,13 @@ impl Storage {
         Arc::new(SimulatedFileSystem(self.disk.process()))
     }
 
-    /// Returns the replica's directory on the [simulated file system](Self::file_system). It exists.
+    /// Returns the replica's directory on the [simulated file system](Self::file_system). The directory already exists.
     pub fn simulated_dir(&self) -> &'static Path {
         Path::new(SIMULATED_DIR)
     }
 
-    /// Returns the replica's temporary directory on the real file system. It exists, and is deleted after the test.
+    /// Returns the replica's temporary directory on the real file system. The directory already exists, and is deleted
+    /// after the test.
     ///
     /// # Panics
     /// If the directory cannot be created.
@@ -70,7 +71,7 @@ impl Storage {
         &self.disk
     }
 
-    /// The parent of [`real_dir`](Self::real_dir), if the state machine has asked for that.
+    /// The parent of [`real_dir`](Self::real_dir), if the state machine has asked for its real directory.
     pub(super) fn real_root(&self) -> Option<&Path> {
         self.real.get().map(TempDir::path)
     }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use testkit::*;
 
-/// More than a host accepts regardless of its speed, and far fewer than a group's queue holds.
+/// More requests than a host admits unconditionally, and far fewer than a group's queue holds.
 const IN_FLIGHT: usize = 2_000;
 
 #[test]

@@ -31,7 +31,7 @@ fn patient() -> BackupOptions {
     options
 }
 
-/// Makes one attempt on this thread, which `Cluster::backup` would make on another.
+/// Makes one backup attempt on this thread. `Cluster::backup` would use another thread.
 fn attempt_on(
     disk: SharedDisk,
     host: &NodeHost,
@@ -167,7 +167,7 @@ fn groups_that_cannot_be_backed_up_are_reported_and_added_by_a_later_attempt() {
     assert!(poisoned.unwrap().propose(0, TIMEOUT).unwrap().wait().is_err());
     wait_for("the stops", || host.stopped_groups() == [GroupId(2), GroupId(5)]);
 
-    // Group 3 always waits for the whole timeout. If another group exceeds it too, the next attempt adds that one.
+    // Group 3 always waits for the whole timeout. If another group also times out, the next attempt adds that group.
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_millis(500);
     options.allow_inconsistent = true;

@@ -100,7 +100,7 @@ fn survives_a_full_volume(volume: &Volume, host: &NodeHost) {
         host.close_replica(GroupId(group)).unwrap().wait().unwrap();
     }
     for group in 2..20 {
-        // Again each time, because the host frees what it can.
+        // Fill the volume again each time, because the host frees what it can.
         fillers.push(volume.fill(0));
         start_alone(host, group, List::default()).read((), TIMEOUT).unwrap().wait().unwrap();
     }

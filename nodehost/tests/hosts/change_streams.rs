@@ -19,7 +19,8 @@ trait Kind: TestMachine<Query = (), Answer = Vec<u64>> {}
 
 impl<K: TestMachine<Query = (), Answer = Vec<u64>>> Kind for K {}
 
-/// Three hosts with a compressed group of kind `K`, one host without, and a cursor there that is not created yet.
+/// Starts three hosts with a compressed group of kind `K`, and a fourth host without a replica. Also returns the fourth
+/// host's handle to a cursor that does not exist yet.
 fn start<K: Kind>() -> (Groups<K>, Cursor) {
     let mut cluster = Groups::of_kind(0, 0, |_| {});
     cluster.template.entry_compression = Compression::Lz4;
@@ -87,7 +88,7 @@ fn survives_leader_changes_compaction_and_restarts<K: Kind>() {
     expect(&mut stream, 0..5);
     stream.ack().wait().unwrap();
 
-    // The stream's replica, or the leader, is lost with each of these.
+    // Each host is aborted in turn, so the test loses the stream's replica and also the leader.
     for id in 1..=3 {
         cluster.abort(id);
         put_all(&cluster, nth_after(id, 1), 4 + id..5 + id);

@@ -18,7 +18,7 @@ const GROUP: GroupId = GroupId(1);
 /// The host without replicas.
 const OUTSIDE: u64 = 4;
 
-/// Four hosts, of which the first three run [`GROUP`].
+/// Starts four hosts. The first three run [`GROUP`].
 fn unserved<S: Machine>(machine: fn() -> S, change: fn(GroupConfig) -> GroupConfig) -> Groups {
     let mut cluster = Groups::start(0, 0);
     cluster.add_host();
@@ -123,7 +123,7 @@ fn batches_keep_their_order_in_a_compressed_on_disk_group() {
     let compressed = |config| GroupConfig { entry_compression: Compression::Lz4, ..config };
     let cluster = unserved(|| Filed::<Bag>::probed(&Probe::default()), compressed);
     for (value, client) in (1..).zip(clients::<Filed<Bag>>(&cluster)) {
-        // An election can leave a command without a session unknown.
+        // An election can leave the outcome of a command unknown, if the command has no session.
         let propose =
             || client.propose_batch(GROUP, &[value; 100], TIMEOUT).wait().into_iter().collect::<Result<Vec<_>, _>>();
         let positions = until("a whole batch", || propose().ok());

@@ -16,7 +16,7 @@ fn a_host_is_opened_again_while_a_child_process_is_being_started() {
     let listen_address = SocketAddr::from(([127, 0, 7, 1], 0));
     let mut host = NodeHost::open(NodeHostConfig { listen_address, ..host_config(&dir, 1) }).unwrap();
     let same = NodeHostConfig { listen_address: host.local_address(), ..host_config(&dir, 1) };
-    // Twice: the kernel lets go of a port that it has chosen in another way than of one that was asked for.
+    // Run twice, because the kernel releases an automatically chosen port differently from a requested port.
     for _ in 0..2 {
         let child = Forked::new();
         host.close(TIMEOUT).unwrap();
@@ -28,7 +28,8 @@ fn a_host_is_opened_again_while_a_child_process_is_being_started() {
     host.close(TIMEOUT).unwrap();
 }
 
-/// Blocks a snapshot thread that drops it, until the receiver drops the sender that it gets.
+/// Blocks the snapshot thread that drops this value. The drop sends a sender to the test, and waits until the test
+/// drops that sender.
 #[derive(Debug)]
 struct Lingers(Sender<Sender<()>>);
 

@@ -57,7 +57,7 @@ fn group(cluster: &Groups<Blobs>, i: u64) -> Group<Blobs> {
     cluster.host(i).group(GROUP).unwrap()
 }
 
-/// Proposes until it is done: a command may be there twice then.
+/// Retries the proposal until it succeeds, so the command may be applied twice.
 fn put(cluster: &Groups<Blobs>, i: u64, blob: &[u8]) {
     until("a write", || group(cluster, i).propose(blob.to_vec(), TIMEOUT).ok()?.wait().ok());
 }
@@ -69,7 +69,7 @@ fn put_in_session(cluster: &Groups<Blobs>, i: u64, blob: &[u8]) {
     until("a write", again);
 }
 
-/// A command of some length that is like no other one.
+/// Returns a distinct command of the given length.
 fn blob(n: u8, bytes: usize) -> Vec<u8> {
     [&[n][..], &vec![b'a' + n % 20; bytes]].concat()
 }
@@ -92,7 +92,7 @@ fn commands_are_compressed_where_they_are_proposed_and_read_everywhere() {
         all.dedup();
         assert_eq!(all, expected, "at host {i}");
     }
-    // The log is given out as it was proposed, and what is counted is what is given out.
+    // A log query returns the commands uncompressed, and its limit counts the uncompressed bytes.
     let applied = group(&cluster, 1).info().applied;
     let limits = EntryLimits { bytes: 60_000, ..EntryLimits::default() };
     for i in 1..=3 {
@@ -109,7 +109,7 @@ fn commands_are_compressed_where_they_are_proposed_and_read_everywhere() {
         found.dedup();
         assert_eq!(found, expected, "the log at host {i}");
     }
-    // A replica that begins again reads what is in its log.
+    // A restarted replica decodes the entries in its log.
     cluster.close(3);
     cluster.hosts.open(3);
     cluster.host(3).start_replica(ReplicaStart::Restart, config(&cluster, 3), Blobs::default).unwrap();

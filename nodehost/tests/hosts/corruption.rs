@@ -10,12 +10,12 @@ fn group_with_journal_corruption_is_quarantined_and_replaced_while_others_contin
     for value in 0..20 {
         (1..=3).for_each(|group| assert!(cluster.put(1, group, value) > 0));
     }
-    // The third host has it all before it goes.
+    // Host 3 has all entries before it closes.
     let has_all = |group| cluster.group(3, group).read((), TIMEOUT).ok()?.wait().ok().filter(|list| list.len() == 20);
     (1..=3).for_each(|group| drop(until("the log", || has_all(group))));
     cluster.close(3);
     damage_journal(&cluster.dir(3).join("journal"), 2);
-    // The quarantine is durable from the first opening on.
+    // The quarantine is durable from the host's first restart on.
     for _ in 0..2 {
         let events = Events::default();
         cluster.open_with(3, |host| (host.listeners, host.is_introduced) = (events.listeners(), false));
@@ -40,7 +40,7 @@ fn group_with_journal_corruption_is_quarantined_and_replaced_while_others_contin
     assert!(!cluster.host(3).is_caught_up());
     let again = cluster.join(3, 2, 4).expect_err("what is quarantined has to go first");
     assert!(matches!(again, StartError::Corrupt { .. }), "{again}");
-    // The group goes on without it, and then with another one in its place.
+    // The group continues without the quarantined replica, and then with a replacement.
     assert!(cluster.put(1, 2, 20) > 20);
     cluster.host(3).remove_data(GroupId(2)).expect("taken").wait().expect("removed");
     assert!(cluster.host(3).info().quarantined.is_empty());

@@ -53,7 +53,7 @@ fn on_disk_machines_are_compared_at_one_index() {
     disks.close(3);
     flip_a_bit(&storage(&disks, 3, 1));
     disks.open(3);
-    // What its storage had is not taken for its state at an earlier index.
+    // The replica's stored state must not be mistaken for its state at an earlier index.
     let verdict = verify(&disks, 2);
     assert!(!verdict.is_equal() && verdict.hashes.len() == 3, "{verdict:?}");
     assert_eq!(verdict.hashes[&ReplicaId(1)], verdict.hashes[&ReplicaId(2)]);

@@ -36,11 +36,11 @@ fn groups_without_a_quorum_resume_from_their_exports_in_a_new_cluster() {
     for i in [1, new[0], new[1]] {
         (1..=2).for_each(|g| assert_eq!(cluster.read(i, g), expected(g), "host {i} group {g}"));
     }
-    // The sessions came with it.
+    // The export includes the sessions.
     let again = cluster.group(new[0], 1).propose_in(&session, series, 7, TIMEOUT).unwrap().wait();
     assert_eq!(again, Ok(sent));
     (1..=2).for_each(|g| _ = cluster.put(new[1], g, 5000 + g));
-    // What the new history has is durable.
+    // The writes of the new history are durable.
     cluster.close_all();
     for i in [1, new[0], new[1]] {
         cluster.hosts.open(i);
@@ -49,7 +49,7 @@ fn groups_without_a_quorum_resume_from_their_exports_in_a_new_cluster() {
     assert_eq!(cluster.read(1, 2), expected(2).into_iter().chain([5002]).collect::<Vec<_>>());
 }
 
-/// A member that joins knows nothing of restores: in which epoch its group is it learns from those who speak to it.
+/// A joining member knows nothing of restores. It learns the group's epoch from the replicas that contact it.
 #[test]
 fn a_restored_group_takes_new_members_and_they_keep_its_epoch() {
     let mut cluster = Groups::start(1, 0);
@@ -61,7 +61,7 @@ fn a_restored_group_takes_new_members_and_they_keep_its_epoch() {
     let (second, third) = (cluster.add_host(), cluster.add_host());
     let alone = cluster.group(1, 1);
     alone.add_non_voting(ReplicaId(7), HostId(second), TIMEOUT).unwrap().wait().expect("added");
-    // The first start hears of the epoch, and what it has of the group lasts.
+    // The replica learns the epoch at its first start, and keeps its state across a restart.
     for value in [100, 101] {
         let joined = cluster.join(second, 1, 7).expect("joins");
         cluster.put(1, 1, value);
@@ -116,7 +116,7 @@ fn a_group_splits_off_another_by_its_snapshot() {
     let mut cluster = Groups::start(1, 0);
     cluster.put_all(1, 1, 0..30);
     let target = temp_dir();
-    // An export is of what its own replica has applied: all of it, after a read there.
+    // An export holds what its replica has applied. After a read at that replica, this includes every write.
     assert_eq!(cluster.read(2, 1).len(), 30);
     let dir = export(&cluster.group(2, 1), target.path());
     cluster.put(1, 1, 99);

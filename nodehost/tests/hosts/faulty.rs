@@ -4,12 +4,12 @@ use crate::many_groups::{GROUPS, ManyGroups, Summing};
 use longboat::*;
 use testkit::*;
 
-/// Groups whose state machines fail here or there.
+/// The groups whose state machines fail, each in a different call.
 const APPLY: u64 = 1;
 const LOOKUP: u64 = 2;
 const SAVE: u64 = 3;
 const RECOVER: u64 = 4;
-/// Begins from what `RECOVER` exported.
+/// The group that starts from the export of `RECOVER`.
 const NEW: u64 = GROUPS + 1;
 
 /// `fails` says how: with an error, or with a panic.

@@ -1,5 +1,5 @@
-//! A child process that is held between its `fork` and its `exec`, where it has a copy of every descriptor of this one.
-//! The only unsafe code of these tests.
+//! A child process that is held between its `fork` and its `exec`, where it has a copy of every descriptor of the test
+//! process. This file has the only unsafe code of these tests.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -9,17 +9,17 @@ use std::process::Command;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// A child whose parent was killed ends after so long.
+/// A child whose parent was killed ends after this time.
 const HELD_MAX: Duration = Duration::from_secs(120);
 
-/// The child goes on, and ends, when this is dropped.
+/// A held child process, which continues and exits when this value is dropped.
 pub(crate) struct Forked {
     leash: UnixStream,
     starter: Option<JoinHandle<()>>,
 }
 
 impl Forked {
-    /// Returns when the child is there.
+    /// Returns once the child has been forked.
     pub(crate) fn new() -> Self {
         let (mut leash, mut childs) = UnixStream::pair().unwrap();
         childs.set_read_timeout(Some(HELD_MAX)).unwrap();

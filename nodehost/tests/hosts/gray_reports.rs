@@ -232,7 +232,7 @@ fn leaders_return_to_a_disk_that_has_recovered() {
         write(&gray.group(2, 1), 1);
         gray.leaders(1) == 0
     });
-    // No write shows that it is fast again.
+    // No write shows that the disk is fast again.
     gray.disk(1).recover();
     wait_for("the leader to return", || gray.leaders(1) == 1);
 }

@@ -26,7 +26,7 @@ fn leadership_is_handed_over_at_the_leader_and_at_a_follower() {
         assert_eq!(done.leader, target);
         let seen = until("the new term", || cluster.group(to, 1).leader().filter(|seen| seen.term >= done.term));
         assert!(seen.replica == target || seen.term > done.term, "{seen:?} after {done:?}");
-        // Asking for what is there already is done at once, also where it is only known from others.
+        // A transfer to the current leader succeeds at once, even if a follower requests it.
         let again = transfer(&cluster.group(at, 1), target);
         assert_eq!(again.leader, target);
     }
@@ -68,7 +68,7 @@ fn proposals_at_the_old_leader_wait_for_the_new_one() {
         let begun = group.transfer_leader(to, TIMEOUT).unwrap();
         let pending: Vec<_> = (0..50).map(|v| group.propose(v, TIMEOUT).unwrap()).collect();
         for p in pending {
-            // Only what was on its way to a leader that lost its place may have to be said again.
+            // Only a proposal that was in flight to a deposed leader may need a retry.
             match p.wait() {
                 Ok(_) => expected += 1,
                 Err(e) => assert!(!e.may_have_applied() && turn > 0, "turn {turn}: {e}"),
@@ -105,7 +105,7 @@ fn follower_refuses_a_proposal_that_forbids_forwarding() {
     let error = follower.propose_with(8, here, TIMEOUT).unwrap().wait().expect_err("does not lead");
     assert_eq!(error, RequestError::NotLeader { leader: Some(ReplicaId(leader)) });
     assert!(!error.may_have_applied());
-    // Batches of different options do not travel together: one's refusal is not the other's.
+    // Batches with different options are sent separately, so the refusal of one batch does not affect the other.
     let refused = follower.propose_batch_with([9, 10], here, TIMEOUT).unwrap();
     let taken = follower.propose_batch([11, 12], TIMEOUT).unwrap();
     assert!(refused.wait().into_iter().all(|r| matches!(r, Err(RequestError::NotLeader { .. }))));

@@ -1,4 +1,4 @@
-//! Lease reads on real hosts. The simulator and the model check them against time; nothing here depends on it.
+//! Lease reads on real hosts. The simulator and the model check the timing of leases, so no test here depends on time.
 
 use crate::wakers::OnWake;
 use longboat::{GroupId, HostId, InitOptions, NodeHost, OpenError, ProposeOptions, ReplicaId};

@@ -39,7 +39,8 @@ fn every_replica_is_listed_and_resumed_with_its_kind() {
     let resumed = cluster.host(extra).resume_all(&template, |_, _| List::default());
     assert_eq!((resumed.groups.len(), resumed.witnesses.len(), resumed.failed.len()), (1, 1, 0), "{resumed:?}");
     assert_eq!(resumed.unknown, [GroupId(3)]);
-    // All but one, whose settings make no sense: that keeps no other from starting.
+    // All replicas resume, except the replica with invalid settings. That failure does not keep the others from
+    // starting.
     let resumed = cluster.host(1).resume_with(|stored, kind| {
         assert_eq!(kind, ReplicaKind::Voter);
         let group = stored.group;

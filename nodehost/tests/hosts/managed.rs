@@ -8,7 +8,7 @@ use std::time::Duration;
 use testkit::*;
 
 const GROUP: GroupId = GroupId(1);
-/// The factory "list" adopts the groups from this one on.
+/// The factory "list" adopts the groups from this ID on.
 const ADOPTED: GroupId = GroupId(100);
 
 /// Registers factories for all three kinds of state machine. "file" fails while the host is [broken](set_broken).
@@ -248,7 +248,7 @@ fn a_host_that_was_down_deletes_what_was_moved_or_deleted_meanwhile() {
     }
     hosts.abort(3);
     assert!(move_to(&hosts, GROUP, 3, 4).unwrap().data_left);
-    // Afterwards no member that host 3 knows is left to tell it of its removal.
+    // After these moves, host 3 knows no remaining member that could tell it of its removal.
     for (old, to) in [(1, 5), (2, 1)] {
         move_to(&hosts, GROUP, old, to).unwrap();
     }

@@ -17,7 +17,7 @@ fn refused(pending: Result<Pending<Changed>, RequestError>) -> ChangeError {
     }
 }
 
-/// Asks again while the change before, which is in effect here, is not yet so at a leader whose disk is slower.
+/// Retries while the previous change is in effect locally, but not yet at a leader with a slower disk.
 fn settled(ask: impl Fn() -> Result<Pending<Changed>, RequestError>) -> Result<Changed, RequestError> {
     for _ in 0..1000 {
         let outcome = ask()?.wait();
@@ -33,7 +33,7 @@ fn kinds(members: &[MemberInfo]) -> Vec<(u64, ReplicaKind, u64)> {
     members.iter().map(|m| (m.replica.0, m.kind, m.host.0)).collect()
 }
 
-/// All that are up, and run a replica of the group, agree on these voters.
+/// Waits until all running replicas of the group agree on these voters.
 fn await_voters(cluster: &Groups, group: u64, voters: &[u64]) {
     wait_for("these voters everywhere", || {
         let hosts = cluster.iter();
@@ -51,7 +51,7 @@ fn a_member_lives_from_its_addition_to_the_deletion_of_its_data() {
     let new = cluster.add_host();
     let leader = cluster.leader(1);
     let follower = cluster.group(nth_after(leader, 1), 1);
-    // Asked at a follower, so forwarded.
+    // The request is made at a follower, which forwards it.
     let added = changed(follower.add_non_voting(ReplicaId(4), HostId(4), TIMEOUT));
     assert_eq!(added.membership.kind(ReplicaId(4)), Some(NonVoting));
     assert_eq!(added.membership.change_id, added.change_id);
@@ -82,7 +82,7 @@ fn a_member_lives_from_its_addition_to_the_deletion_of_its_data() {
         assert!(matches!(error, StartError::Removed { replica: ReplicaId(4), .. }), "{error}");
         cluster.reopen_empty(new);
     }
-    // Under another one the group comes back here.
+    // The group can return to this host under another replica ID.
     changed(cluster.group(1, 1).add_voter(ReplicaId(5), HostId(4), TIMEOUT));
     let second = cluster.join(new, 1, 5).expect("another replica joins");
     wait_for("a read at the second", || read(&second) == Vec::from_iter(0..100));
@@ -152,7 +152,7 @@ fn several_members_change_at_once_and_the_joint_configuration_is_left() {
     assert!(!done.membership.is_joint(), "resolved when it is left: {:?}", done.membership);
     assert!(done.membership.voters.contains(&ReplicaId(4)) && !done.membership.contains(ReplicaId(out)));
 
-    // Explicit: it stays joint until somebody says so.
+    // An explicit change stays in the joint configuration until a request leaves it.
     let steps = ConfigChange::new().add_voter(ReplicaId(5), HostId(out)).explicit();
     let joint = changed(cluster.group(stays, 1).change_membership(steps, TIMEOUT));
     assert!(joint.membership.is_joint());
@@ -199,14 +199,14 @@ fn replacement_completes_under_load_after_the_requesting_host_dies() {
             }
             acknowledged
         });
-        // The one who asks dies half-way: the new replica is not even started.
+        // The caller dies halfway through the replacement, before the new replica is even started.
         let first = cluster.group(caller, 1).replace_replica(old_id, new_id, HostId(4), TIMEOUT).unwrap();
         wait_for("the intent in the membership", || group.membership().promotions.contains_key(&new_id));
         drop(first);
         cluster.abort(caller);
         cluster.open(caller);
         cluster.join(new, 1, 4).expect("joins");
-        // Asked again, at another replica: it waits for the same thing.
+        // A repeated request at another replica waits for the same replacement.
         let again = changed(cluster.group(caller, 1).replace_replica(old_id, new_id, HostId(4), TIMEOUT));
         assert!(again.membership.voters.contains(&new_id) && !again.membership.contains(old_id));
         stop.store(true, Ordering::Relaxed);
@@ -215,7 +215,8 @@ fn replacement_completes_under_load_after_the_requesting_host_dies() {
         let read = cluster.read(new, 1);
         assert!(acknowledged.iter().all(|v| read.contains(v)), "an acknowledged write is lost");
     });
-    // Done already: at once, everywhere; what contradicts it is refused.
+    // Once the replacement is complete, a repeated request succeeds at once on any host. A conflicting request is
+    // refused.
     let asked = |at: u64, old: ReplicaId, new: ReplicaId, host| {
         cluster.group(at, 1).replace_replica(old, new, HostId(host), TIMEOUT)
     };

@@ -36,7 +36,7 @@ impl State for Numbers {
 fn is_overtaken<S: TestMachine<Query = (), Answer = u64>>() {
     for threads in [Threads::Compact, Threads::Separate] {
         let (dir, probe) = (temp_dir(), Probe::default());
-        // The watchdog must not come to the rescue.
+        // The watchdog must not move the groups to a spare thread.
         let config = NodeHostConfig { threads, apply_workers: 1, apply_stall_ms: 60_000, ..host_config(&dir, 1) };
         let host = NodeHost::open(config).unwrap();
         let (busy, other) = (start_alone(&host, 1, S::probed(&probe)), start_alone(&host, 2, List::default()));

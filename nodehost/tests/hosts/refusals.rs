@@ -75,7 +75,7 @@ fn a_payload_above_the_limit_is_refused_and_leaves_the_batch_untouched() {
     assert_eq!(error, RequestError::PayloadTooLarge { bytes: 8, limit: 4 });
 }
 
-/// Proposes until a proposal is refused; what was taken, and the refusal.
+/// Proposes until a proposal is refused. Returns the accepted proposals and the refusal.
 fn fill<M: Machine<Command = u64>>(group: &Group<M>) -> (Vec<Pending<M::Output>>, RequestError) {
     let mut taken = Vec::new();
     loop {
@@ -92,7 +92,7 @@ fn full_queue_returns_busy_at_once() {
     let dir = temp_dir();
     let config = NodeHostConfig { queue_entries_max: 10, ..host_config(&dir, 1) };
     let host = NodeHost::builder(config).waive_catalog().open().unwrap();
-    // Two of three members are nowhere: no leader will ever take what is queued.
+    // Two of the three members do not exist, so no leader will ever take the queued proposals.
     let group = host.start_replica(bootstrap(1..=3), group(1, 1), List::default).unwrap();
     let (_taken, error) = fill(&group);
     assert_eq!(error, RequestError::Busy);
@@ -103,7 +103,7 @@ fn full_queue_returns_busy_at_once() {
 fn overloaded_group_returns_busy_without_affecting_others() {
     let many = ManyGroups::<Sum>::open(Threads::Auto, |host| host.config.queue_entries_max = 10);
     many.add_one(1..=3);
-    // The leader's state machine is slow: what is proposed meanwhile waits.
+    // The leader's state machine is slow, so new proposals wait.
     many.probe(1).hang(Call::Apply);
     let first = many.group(1).propose(1, TIMEOUT).unwrap();
     many.probe(1).wait_until_held();
@@ -127,7 +127,7 @@ fn overloaded_follower_returns_busy_without_affecting_others() {
     assert_eq!(error, RequestError::Busy);
     cluster.put(leader, 1, 2);
     cluster.put(follower, 2, 2);
-    // What was taken has an outcome.
+    // Every accepted proposal is resolved.
     taken.into_iter().for_each(|pending| drop(pending.wait()));
 }
 
@@ -137,7 +137,7 @@ fn host_at_its_log_memory_limit_returns_busy_until_entries_are_applied() {
     cluster.put(1, 1, 1);
     let leader = cluster.leader(1);
     (1..=3).filter(|&i| i != leader).for_each(|i| cluster.close(i));
-    // Nobody else is there: what is proposed stays in memory, neither committed nor applied.
+    // The leader is alone, so proposals stay in memory and are neither committed nor applied.
     let group = cluster.group(leader, 1);
     let mut pending = Vec::new();
     let error = loop {

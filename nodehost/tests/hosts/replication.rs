@@ -83,7 +83,7 @@ fn a_state_machine_that_returns_an_error_stops_its_replica_only() {
     // Host 1's replica of group 2 fails when the value reaches it; the others take it.
     assert_eq!(cluster.put(2, 2, 666), 2);
     until("a stopped replica", || cluster.host(1).group::<List>(GroupId(2)).err());
-    // What is forwarded to a leader that is no more is lost: wait until host 3 knows another.
+    // A proposal that is forwarded to a stopped leader is lost, so wait until host 3 knows a new leader.
     until("another leader", || cluster.group(3, 2).leader().filter(|l| l.replica != ReplicaId(1)));
     assert_eq!(cluster.put(3, 2, 3), 3);
     assert_eq!(cluster.put(1, 1, 4), 2);

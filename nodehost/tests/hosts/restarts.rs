@@ -93,7 +93,7 @@ fn restart_in_turn(groups: u64) {
             hosts.host(i).wait_caught_up(TIMEOUT).unwrap();
             serving.write().unwrap().push(hosts.host(i).clone());
         }
-        // Within 10 % of equally many groups.
+        // Each host leads an equal share of the groups, within 10 %.
         wait_for("even leaders", || leaders(&hosts).iter().all(|led| (3 * led).abs_diff(groups) * 10 <= groups));
         drop(stopping);
         client.join().unwrap()
@@ -165,7 +165,7 @@ fn a_drain_overrides_the_preferred_leader_until_it_ends() {
     wait_for("the preferred leaders", || leaders(&hosts) == [3, 0, 0]);
     assert!(hosts.host(1).drain(TIMEOUT).unwrap().is_safe());
     let terms = term_sum(&hosts, 1);
-    // Time for the new leaders to try to hand back.
+    // Time for the new leaders to try to hand the leadership back.
     std::thread::sleep(Duration::from_millis(ELECTION_TIMEOUT_MS * 3 / 2));
     assert_eq!((leaders(&hosts)[0], term_sum(&hosts, 1)), (0, terms));
     hosts.host(1).undrain();

@@ -29,14 +29,14 @@ fn a_command_that_is_sent_again_is_applied_once_and_answered_alike() {
     let mut session = register(&cluster, 1);
     let series: Vec<Series> = (0..10).map(|_| session.begin().unwrap()).collect();
     for (n, series) in series.iter().enumerate() {
-        // At every host, the leader and the others alike; other commands come between.
+        // Retry at the leader's host and at each follower's host, with other commands in between.
         let answers: Vec<u64> = (1..=3).map(|i| send(&cluster, i, &session, *series, n as u64)).collect();
         assert_eq!(answers, [2 * n as u64 + 1; 3]);
         cluster.put(n as u64 % 3 + 1, 1, 100);
     }
     let expected: Vec<u64> = (0..10).flat_map(|n| [n, 100]).collect();
     (1..=3).for_each(|i| assert_eq!(cluster.read(i, 1), expected));
-    // Commands of a session may be on their way together, with others between them.
+    // Several commands of a session may be in flight at once, with other commands between them.
     let open: Vec<Series> = (0..30).map(|_| session.begin().unwrap()).collect();
     let group = cluster.group(2, 1);
     let both = open.iter().flat_map(|s| [(*s, 1), (*s, 2)]);
@@ -44,7 +44,7 @@ fn a_command_that_is_sent_again_is_applied_once_and_answered_alike() {
     let answers: Vec<_> = pending.into_iter().map(|p| p.wait().expect("applied, or answered")).collect();
     assert!(answers.chunks(2).all(|two| two[0] == two[1]), "{answers:?}");
     assert_eq!(cluster.read(1, 1)[20..], [1; 30]);
-    // What the client says that it has is forgotten.
+    // The group discards the results that the client has acknowledged.
     series.iter().chain(&open).for_each(|s| session.end(*s));
     let next = session.begin().unwrap();
     send(&cluster, 1, &session, next, 7);
@@ -102,7 +102,7 @@ fn sessions_that_were_evicted_or_closed_are_refused_and_nothing_is_applied() {
     let (a, b) = (first.begin().unwrap(), second.begin().unwrap());
     send(&cluster, 1, &second, b, 2);
     send(&cluster, 1, &first, a, 1);
-    // The second was not used for longest.
+    // The second session is the least recently used.
     let mut third = register(&cluster, 3);
     assert_eq!(refused(&cluster, 1, &second, b), RequestError::SessionExpired);
     assert_eq!(send(&cluster, 3, &first, a, 1), 2, "the first is still there");
@@ -137,7 +137,7 @@ fn a_retrying_client_applies_each_command_once_while_hosts_come_and_go() {
     let mut cluster = Groups::start(1, 40);
     cluster.leader(1);
     let hosts: Vec<NodeHost> = (1..=3).map(|i| cluster.host(i).clone()).collect();
-    // Each thread asks first another host, and only ones that stay: host 3 comes and goes.
+    // Each thread tries a different host first. The threads use only the hosts that stay up, while host 3 restarts.
     let threads: Vec<_> = (0..2u64)
         .map(|t| {
             let mut hosts = hosts[..2].to_vec();

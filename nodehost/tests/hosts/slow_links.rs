@@ -91,8 +91,8 @@ impl StateMachine for SessionSink {
     }
 }
 
-/// Writes at host 1 to a group on `members`, which the first of them leads. The link to host 2 needs four seconds for
-/// that.
+/// Writes at host 1 to a group on `members`, led by the first member. The writes need four seconds to cross the link to
+/// host 2.
 fn write_burst(members: &[u64]) {
     const COMMANDS: usize = 32;
     let hosts = Hosts::start(2, |setup| setup.is_introduced = false);

@@ -34,7 +34,7 @@ fn a_follower_that_fell_behind_the_log_gets_a_snapshot() {
         assert_eq!(cluster.read(down, g), (0..400).collect::<Vec<_>>());
         assert!(cluster.group(down, g).info().snapshots_installed >= 1);
     }
-    // What was installed is durable there.
+    // The installed snapshot is durable on the follower.
     cluster.close(down);
     cluster.open(down);
     for g in 1..=2 {
@@ -59,7 +59,7 @@ fn an_export_is_the_whole_state_and_changes_nothing_of_the_replica() {
         (after.snapshot_index, after.first_index, after.snapshots_saved, after.entries_truncated),
         (before.snapshot_index, before.first_index, 0, 0)
     );
-    // A snapshot of its own has something new to save all the same, and after that an export still yields one.
+    // The replica's own snapshot still has new entries to save. An export succeeds even after that snapshot.
     let own = group.request_snapshot(SnapshotOptions::default(), TIMEOUT).unwrap().wait().expect("saved");
     assert_eq!(own, SnapshotOutcome::Saved { index });
     let other = temp_dir();

@@ -341,7 +341,7 @@ fn an_on_disk_group_keeps_no_copy_of_its_state_after_a_split_or_a_move() {
             hosts.group::<Stored>(id, CHILD).info().snapshots_saved > 0 && count_files(&dir) == 1
         });
     }
-    // The snapshot that replaced the first does not keep the application from compacting the log.
+    // The snapshot that replaced the first snapshot does not keep the application from compacting the log.
     let replica = hosts.group::<Stored>(2, CHILD);
     let (first, options) = (replica.info().first_index, SnapshotOptions::default().with_compaction_overhead(0));
     let outcome = replica.request_snapshot(options, TIMEOUT).unwrap().wait().unwrap();

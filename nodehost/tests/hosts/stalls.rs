@@ -6,12 +6,12 @@ use longboat::*;
 use std::time::Duration;
 use testkit::*;
 
-/// Groups whose state machines hang here or there.
+/// The groups whose state machines stall, each in a different call.
 const APPLY: u64 = 1;
 const LOOKUP: u64 = 2;
 const SAVE: u64 = 3;
 const RECOVER: u64 = 4;
-/// Begin from what `RECOVER` exported, or anew.
+/// The groups that start from the export of `RECOVER`, or empty.
 const NEW: u64 = GROUPS + 1;
 const OPENED: u64 = GROUPS + 2;
 
@@ -19,7 +19,7 @@ fn stalled<M: Summing>(many: &ManyGroups<M>) -> Vec<(u64, bool)> {
     many.host.info().stalled.iter().map(|s| (s.group.0, s.isolated)).collect()
 }
 
-/// All groups but those that tests begin with, so that all of these stand alike.
+/// All groups except the groups that tests single out, so that the returned groups have equal states.
 fn others() -> impl Iterator<Item = u64> {
     10..=GROUPS
 }
@@ -85,7 +85,7 @@ fn a_state_machine_on_disk_that_hangs_anywhere_holds_up_no_other_group() {
     hangs_anywhere_and_holds_up_no_other_group::<Filed<Sum>>(Threads::Compact);
 }
 
-/// Does something while another thread hangs in the start of a replica; what came of either.
+/// Runs an action while another thread is stalled in the start of a replica. Returns the results of both.
 fn while_storage_is_opened<T>(many: &ManyGroups<Filed<Sum>>, work: impl FnOnce() -> T) -> (T, Result<(), StartError>) {
     many.probe(OPENED).hang(Call::Open);
     std::thread::scope(|scope| {
@@ -206,7 +206,7 @@ fn a_paused_group_does_not_wait_for_a_snapshot_thread() {
 
 #[test]
 fn a_host_closes_without_a_state_machine_that_hangs_and_names_its_group() {
-    // The last one's thread gets no spare before the host closes.
+    // In the last case, the stalled thread gets no spare before the host closes.
     type Change = fn(&mut NodeHostConfig);
     let patient: Change = |config| config.apply_stall_ms = 60_000;
     let cases: [(Threads, Call, Change); 4] = [
@@ -227,7 +227,7 @@ fn a_host_closes_without_a_state_machine_that_hangs_and_names_its_group() {
         many.probe(7).wait_until_held();
         let beside = (at == Call::Apply).then(|| many.group(8).propose(1, TIMEOUT).unwrap());
         let error = many.host.close(Duration::from_millis(300)).expect_err("it hangs");
-        // Applied or not, whoever waits for it is events.
+        // Each waiter gets a result, whether or not its command was applied.
         drop(beside.map(Pending::wait));
         assert!(matches!(error, CloseError::Machine { group: GroupId(7), replica: ReplicaId(1) }), "{at:?}: {error}");
         assert!(error.to_string().contains("group 7"), "{error}");
@@ -240,8 +240,9 @@ fn a_host_closes_without_a_state_machine_that_hangs_and_names_its_group() {
     }
 }
 
-/// Four hang on the pool's own threads, and spares take their places; with four more there is none left. Others are
-/// saved, and their log goes, until then; beyond it they are refused, and are not behind those that hang.
+/// Four saves stall on the pool's own threads, and spare threads replace those threads. Four more stalled saves use up
+/// the spares. Until then, other groups save snapshots and compact their logs. Afterwards, further saves are refused
+/// instead of being queued behind the stalled saves.
 #[test]
 fn others_are_saved_while_state_machines_hang_in_their_saves() {
     let events = Events::default();
@@ -280,7 +281,7 @@ fn others_are_saved_while_state_machines_hang_in_their_saves() {
 
     many.probe(1).release();
     assert!(matches!(hanging.remove(0).wait(), Ok(SnapshotOutcome::Saved { .. })));
-    // The spare that was freed is given to one of the others, and its thread is the pool's again.
+    // The spare that was freed is given to another stalled save, so that save's thread is the pool's again.
     wait_for("a save", || matches!(ask(70).wait(), Ok(SnapshotOutcome::Saved { .. })));
     (2..=8).for_each(|group| many.probe(group).release());
     assert!(hanging.into_iter().all(|s| matches!(s.wait(), Ok(SnapshotOutcome::Saved { .. }))));
@@ -309,7 +310,8 @@ fn a_host_closes_beside_saves_that_hang_on_all_threads() {
     }
 }
 
-/// A second host, with a non-voting member of each of these groups yet to start: what the groups were is sent to it.
+/// Opens a second host, with a non-voting member of each of these groups that has yet to start. Each member will be
+/// sent its group's state.
 fn beside(many: &ManyGroups<Filed<Sum>>, groups: &[u64]) -> NodeHost {
     let other = NodeHost::open(host_config(many.hosts.storage(1).join("beside"), 2)).unwrap();
     connect([&other, &many.host]);
@@ -322,7 +324,7 @@ fn beside(many: &ManyGroups<Filed<Sum>>, groups: &[u64]) -> NodeHost {
     other
 }
 
-/// With one thread for snapshots, and one place for what is sent.
+/// The host has one snapshot thread, and one permit for sending snapshots.
 #[test]
 fn a_state_machine_that_hangs_while_it_is_sent_holds_up_no_other_group() {
     let events = Events::default();
@@ -354,8 +356,8 @@ fn a_state_machine_that_hangs_while_it_is_sent_holds_up_no_other_group() {
     has(&follower, 2);
     wait_for("end of the stall", || stalled(&many).is_empty());
 
-    // Nobody waits for one that is stopped meanwhile: not who would start it again, nor who removes its data or closes
-    // the host.
+    // No call waits for a stalled replica that is stopped meanwhile. This covers a restart, the removal of its data and
+    // the close of the host.
     let _follower = hangs(3);
     many.host.stop_replica(GroupId(3)).expect("it runs");
     let removed = many.host.remove_data(GroupId(3)).expect("it is stopping").wait();

@@ -129,7 +129,7 @@ fn is_settled(status: &ReplicaStatus, followers: usize) -> bool {
     status.quiesced && status.followers.iter().filter(is_level).count() == followers
 }
 
-/// Waits until `problem` is the replica's main one in both its status and its summary, and returns its diagnosis.
+/// Waits until `problem` is the replica's main problem in both its status and its summary, and returns its diagnosis.
 pub(crate) fn await_problem(host: &NodeHost, group: GroupId, problem: Problem) -> Diagnosis {
     until(problem.name(), || {
         let status = host.group_status(group).unwrap().wait().ok()?;

@@ -4,15 +4,15 @@ use longboat::*;
 use std::time::Duration;
 use testkit::*;
 
-/// Waits until host `at` knows the store that host `of` has. Only then may it be asked for new members there: they
-/// would be recorded with the store before.
+/// Waits until host `at` knows the store that host `of` has. Only then may host `at` add members on host `of`. An
+/// earlier request would record them with the previous store ID.
 fn await_store(cluster: &Groups, at: u64, of: u64) {
     let (host, store) = (HostId(of), cluster.host(of).info().store);
     wait_for("the new store to be known", || cluster.host(at).peer_store(host) == Some(store));
 }
 
-/// A directory that is put back from an earlier copy is found out by whoever met the host since, and served from no
-/// more; new replicas take over.
+/// A directory that is restored from an earlier copy is detected by any peer that has met the host since the copy. The
+/// host then stops serving, and new replicas take over.
 #[test]
 fn a_host_whose_directory_is_an_older_copy_serves_no_more() {
     let mut cluster = Groups::start(1, 0);
@@ -21,7 +21,7 @@ fn a_host_whose_directory_is_an_older_copy_serves_no_more() {
     let older = temp_dir();
     copy_dir(cluster.dir(2), older.path());
     cluster.open(2);
-    // Host 3 misses what hosts 1 and 2 commit; then host 2 is put back to before that.
+    // Host 3 misses what hosts 1 and 2 commit; then host 2 is restored from a copy that predates the commit.
     cluster.close(3);
     cluster.put_all(1, 1, 20..40);
     cluster.close(2);
@@ -44,7 +44,7 @@ fn a_host_whose_directory_is_an_older_copy_serves_no_more() {
     cluster.open(3);
     let read = read(&cluster.group(1, 1));
     assert_eq!(read[..40], (0..40).collect::<Vec<_>>(), "what was acknowledged is there");
-    // The directory goes, and with it the replica's id.
+    // The directory is deleted, so the replica's ID cannot be used again.
     let lost = cluster.host(1).peer_store(HostId(2)).expect("they have met");
     cluster.wipe(2);
     cluster.hosts.open(2);
@@ -57,7 +57,7 @@ fn a_host_whose_directory_is_an_older_copy_serves_no_more() {
     assert_eq!(there[..40], (0..40).collect::<Vec<_>>());
 }
 
-/// As a voter it would cost this group its quorum for good.
+/// As a voter, the fenced member would cost this group its quorum for good.
 #[test]
 fn a_fenced_member_cannot_be_promoted() {
     use crate::placement::{change, outcome, sole_member};
@@ -93,7 +93,7 @@ fn wiped_host_cannot_vote_and_returns_under_new_replica_ids() {
     let read = read(&cluster.group(1, 1));
     assert_eq!(read[..40], (0..40).collect::<Vec<_>>(), "what was acknowledged is there");
     await_store(&cluster, 1, 2);
-    // The wiped host's replica makes way for one under an id of its own.
+    // The wiped host's replica is replaced by a replica with a new ID.
     cluster.host(2).stop_replica(GroupId(1)).expect("it runs");
     wait_for("it to stop", || cluster.host(2).stopped_groups().contains(&GroupId(1)));
     cluster.host(2).remove_data(GroupId(1)).expect("taken").wait().expect("removed");

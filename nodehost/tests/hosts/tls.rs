@@ -80,12 +80,12 @@ impl Single {
         connect([&self.host, &other.host]);
     }
 
-    /// Whether it has had the control and bulk lanes in both directions.
+    /// Whether the host has had the control and bulk lanes in both directions.
     fn has_connected(&self) -> bool {
         self.host.info().transport.connected >= 4
     }
 
-    /// Waits until one of its threads logs a warning with all of `words`.
+    /// Waits until one of the host's threads logs a warning with all of `words`.
     fn expect_warning(&self, words: &[&str]) {
         let thread = format!("lb{}-", self.id);
         wait_for(&format!("warning with {words:?}"), || is_logged(&[words, &[&thread]].concat()));

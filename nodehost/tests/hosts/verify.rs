@@ -47,7 +47,8 @@ fn a_replica_that_differs_is_named_and_one_that_started_anew_compares_again() {
     let mut cluster = Groups::start(1, 0);
     (0..20).for_each(|value| assert!(cluster.put(value % 3 + 1, GROUP, value) > 0));
     cluster.close(3);
-    // Asked while it is down, answered when it is back: its log has the check.
+    // The check is requested while a replica is down. That replica answers after its restart, because the check is an
+    // entry in its log.
     let asked = cluster.group(1, GROUP).verify(TIMEOUT).unwrap();
     cluster.put(2, GROUP, 20);
     cluster.hosts.open(3);

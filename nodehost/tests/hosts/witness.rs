@@ -77,7 +77,7 @@ fn witness_stores_no_commands_and_compacts_its_log() {
     wait_for("a short log at the witness", || witness.info().first_index.0 > 100);
     let info = witness.info();
     assert!(!cluster.dir(3).join("snapshots").join(GROUP.0.to_string()).exists(), "{info:?}");
-    // Over a restart it is what it was.
+    // The witness keeps its role across a restart.
     drop(witness);
     cluster.close(3);
     cluster.open(3);
@@ -99,7 +99,7 @@ fn a_witness_that_joins_late_gets_the_place_and_no_state() {
     let witness = cluster.host(new).start_witness(ReplicaStart::Join, config).expect("joins");
     wait_for("the witness to catch up", || witness.info().applied.0 > 100);
     assert!(!cluster.dir(new).join("snapshots").exists());
-    // Of four, three decide: with one voter down the witness is needed.
+    // Three of the four members are a quorum, so the witness is needed while one voter is down.
     let leader = cluster.leader(1);
     let down = nth_after(leader, 1);
     cluster.abort(down);

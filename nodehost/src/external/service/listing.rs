@@ -13,11 +13,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An endpoint changes only at a restart, which is noticed. This corrects an answer that has raced with one.
+/// How long a host's answer is cached. An endpoint changes only at a restart, which is detected, so the expiry only
+/// corrects an answer that raced with a restart.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(60);
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A host's request for the endpoint of another.
+/// A host's request for another host's endpoint.
 #[derive(Serialize, Deserialize)]
 struct AskEndpoint;
 
@@ -49,7 +50,8 @@ impl Advertised {
 /// The last answer of each host, and when to ask again.
 type Answers = Mutex<BTreeMap<HostId, (Option<Advertised>, Time)>>;
 
-/// Answers both requests, for as long as `host` returns a handle. A host without an endpoint says so.
+/// Answers the requests for the list of hosts and for this host's endpoint, for as long as `host` returns a handle. A
+/// host without an endpoint says so.
 pub fn serve(
     node: &Node,
     host: impl Fn() -> Option<NodeHost> + Send + Sync + 'static,

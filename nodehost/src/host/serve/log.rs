@@ -1,7 +1,8 @@
 //! The log of a server.
 //!
 //! Invariant: printing never fails or blocks for long, whether the stream is closed, on a full volume, or not read. A
-//! thread writes the stream, and a caller waits for it only while it keeps up. Lines are lost otherwise.
+//! thread writes the stream, and a caller waits for that thread only while the thread keeps up. Lines are lost
+//! otherwise.
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::fmt::Display;
@@ -30,7 +31,7 @@ pub fn log_to_stderr() {
     let filter = variable("RUST_LOG").and_then(|filter| filter.parse().ok());
     let filter = filter.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
     let has_colour = io::stderr().is_terminal() && variable("NO_COLOR").is_none();
-    // Started now, while threads are available.
+    // Start the output thread now, while the process can still create threads.
     let stream: &Stream = &STDERR;
     let format = tracing_subscriber::fmt::layer().with_ansi(has_colour).log_internal_errors(false);
     if tracing_subscriber::registry().with(filter).with(format.with_writer(move || stream)).try_init().is_err() {
@@ -58,7 +59,7 @@ struct Stream {
 #[derive(Default)]
 struct Queue {
     bytes: Vec<u8>,
-    /// The lines that were queued, and those that the thread is done with.
+    /// The number of lines that were queued, and the number that the output thread has finished.
     lines: u64,
     lines_done: u64,
     /// The lines dropped since the thread last took the queue.
@@ -86,7 +87,7 @@ impl Stream {
                 own.changed.notify_all();
             }
         };
-        // Without the thread, the stream is one that is not read.
+        // If the thread cannot start, the stream behaves like a stream that nobody reads.
         drop(std::thread::Builder::new().name("output".into()).spawn(write));
         stream
     }
@@ -95,7 +96,7 @@ impl Stream {
         self.send(line, |queue| if queue.is_behind { Duration::ZERO } else { WRITE_WAIT });
     }
 
-    /// Queues a line, and waits for it for as long as `wait` says.
+    /// Queues a line, and waits until the line is written, for at most the time that `wait` returns.
     fn send(&self, line: &[u8], wait: impl FnOnce(&Queue) -> Duration) {
         let mut queue = self.queue.lock();
         if queue.bytes.len() >= QUEUE_BYTES_MAX {

@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 /// The time between two warnings about files that stay unusable.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The thread that watches one set of options. Dropping this, under the lock of [`Tls`], ends its effects.
+/// The thread that watches one set of options. Once the watcher is dropped under the lock of [`Tls`], the thread
+/// changes nothing more.
 pub(super) struct Watcher {
     _stop: Sender<()>,
 }

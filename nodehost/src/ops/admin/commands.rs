@@ -15,7 +15,7 @@ const FINALIZE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request's result. The client receives an error as its message.
 pub(super) type Outcome = Result<Value, Box<dyn std::error::Error>>;
 
-/// Runs a request on its connection's thread, which it may block.
+/// Runs a request on its connection's thread, which the request may block.
 pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mut Reply) -> Outcome {
     match request {
         Request::Cluster { name, .. } => Ok(cluster::execute(host, &name, line, reply)?),
@@ -126,7 +126,7 @@ fn transfer(host: &NodeHost, group: GroupId, to: Target, timeout: Duration) -> O
     let to = match to {
         Target::Replica(id) => ReplicaId(id),
         Target::Host(id) => {
-            // A host has two members while one replaces the other.
+            // A host has two members of a group while one member replaces the other.
             let mut there = replica.members().into_iter().filter(|member| member.host == HostId(id));
             let voter = there.rfind(|member| member.kind == ReplicaKind::Voter);
             voter.ok_or_else(|| format!("group {group} has no voter on host {id}"))?.replica

@@ -17,7 +17,7 @@ use std::io;
 use std::net::Shutdown;
 use std::sync::{Arc, Weak};
 
-/// The most connections that have yet to prove their role. One more closes the oldest.
+/// The most connections that have yet to prove their role. A further connection closes the oldest connection.
 const HANDSHAKES_MAX: usize = 256;
 /// The kind of a refusal that may soon end.
 const NOT_READY: &str = "not_ready";
@@ -30,8 +30,8 @@ pub(super) struct Greeted {
     pub(super) holder: Option<String>,
 }
 
-/// Reads a caller's hello, and checks its role. Returns `None` if it sends nothing, as the probe of a load balancer
-/// does.
+/// Reads a caller's hello, and checks its role. Returns `None` if the caller sends nothing, as the probe of a load
+/// balancer does.
 pub(super) fn greet(mut socket: Timed, tls: Option<&Credentials>, is_insecure: bool) -> io::Result<Option<Greeted>> {
     let Ok(Some(first_byte)) = socket.peek() else { return Ok(None) };
     let session = match (first_byte, tls) {
@@ -87,7 +87,7 @@ pub(super) fn welcome_client(
     answer.map_err(io::Error::other).and_then(|_| lines.into_link(level))
 }
 
-/// The connections that have yet to prove their role. Silent ones cannot keep an administrator out.
+/// The connections that have yet to prove their role. Connections that send nothing cannot keep an administrator out.
 #[derive(Default)]
 pub(super) struct Handshakes(Mutex<VecDeque<Weak<Socket>>>);
 

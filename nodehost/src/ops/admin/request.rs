@@ -117,7 +117,7 @@ impl Request {
         serde_json::from_slice(line).map_err(|error| format!("invalid request: {error}"))
     }
 
-    /// Whether it only inspects. Hosts log all other requests.
+    /// Whether the request changes nothing. Hosts log all other requests.
     pub(crate) fn is_read_only(&self) -> bool {
         match self {
             Self::Status {} | Self::Ping {} | Self::Groups { .. } | Self::Group { .. } | Self::Top { .. } => true,

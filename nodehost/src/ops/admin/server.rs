@@ -42,7 +42,7 @@ pub(crate) struct Endpoint {
     is_insecure: bool,
 }
 
-/// The listening sockets. Dropping it removes them, but does not wait for the requests in progress.
+/// The listening sockets. Dropping the server removes the sockets, but does not wait for the requests in progress.
 pub(crate) struct Server {
     path: PathBuf,
     endpoint_address: Option<SocketAddr>,
@@ -85,7 +85,7 @@ impl Endpoint {
         if is_insecure && !address.ip().to_canonical().is_loopback() {
             tracing::warn!(%address, "the endpoint accepts plaintext, so anyone who reaches it is an administrator");
         }
-        // Many clients may connect at once. The kernel lowers this to its own limit.
+        // Many clients may connect at once. The kernel lowers the backlog to its own limit.
         socket2::SockRef::from(&listener).listen(ENDPOINT_BACKLOG)?;
         Ok(Self { address: listener.local_addr()?, listener, is_insecure })
     }

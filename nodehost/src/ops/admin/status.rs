@@ -61,7 +61,7 @@ pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
     })
 }
 
-/// The peers that have not told a host without replicas whether it has lost any.
+/// For a host without replicas, the peers that have not yet reported whether the host has lost replicas.
 fn awaited_peers(host: &NodeHost) -> Value {
     let cluster = host.cluster();
     let node = cluster.node();
@@ -69,7 +69,7 @@ fn awaited_peers(host: &NodeHost) -> Value {
     FenceReports::of(node).awaited(node).into_iter().filter(|_| is_empty).map(|peer| peer.0).collect()
 }
 
-/// Counts the running replicas that have a descriptor by state, and lists those in a merge or a check.
+/// Counts the running ranges by the state of their descriptors, and lists the ranges that are in a merge or a check.
 fn ranges(host: &NodeHost) -> Value {
     let running = host.cluster().node().host().registry.running();
     let mut ranges = Vec::from_iter(running.iter().filter_map(|replica| Some((replica.group, replica.descriptor()?))));

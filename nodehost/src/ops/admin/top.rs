@@ -1,6 +1,7 @@
 //! The result of the `top` request: rates and latencies over an interval, and the groups that stand out.
 //!
-//! Groups are ranked here, so the size of the result does not depend on their number. Between requests nothing is kept.
+//! Groups are ranked here, so the size of the result does not depend on the number of groups. Between requests nothing
+//! is kept.
 
 use super::commands::Outcome;
 use super::server::Reply;

@@ -52,7 +52,7 @@ impl Collector {
         self.responses.try_recv().ok()
     }
 
-    /// Ends the thread. One that is collecting may be waiting for a stalled worker, and is left to exit by itself.
+    /// Ends the thread. A thread that is collecting may be waiting for a stalled worker, and is left to exit by itself.
     pub(super) fn stop(self) {
         drop(self.requests);
         if !self.is_busy && self.thread.join().is_err() {

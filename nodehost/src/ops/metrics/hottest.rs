@@ -1,28 +1,29 @@
 //! Finds the groups that commit the most entries or answer the most reads, by comparing the counts of two scrapes.
 //!
-//! Invariant: a group that is named stays named until a clearly hotter one takes its place. Each new name is a new time
-//! series, and among many groups of equal load chance would pick others at every scrape.
+//! Invariant: a group that a metric names stays named until a clearly hotter group takes its place. Each new name is a
+//! new time series. Without this rule, each scrape would name different groups by chance when many groups have equal
+//! load.
 
 use crate::GroupId;
 use longboat_engine::GroupShared;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The groups that a metric names.
+/// The number of groups that a metric names.
 pub(super) const NAMED_GROUPS: usize = 10;
-/// The shortest time that rates cover. A scrape that comes sooner repeats them.
+/// The shortest time that rates cover. A scrape that comes sooner repeats the previous rates.
 const WINDOW_MIN: Duration = Duration::from_secs(1);
 /// The time in which a group's heat halves.
 const HALF_LIFE: Duration = Duration::from_secs(30);
-/// A group replaces a named one if its heat exceeds that one's by this factor and margin. Among thousands of equal
-/// groups, chance rarely does.
+/// A group replaces a named group only if its heat exceeds the named group's heat by this factor and margin. Chance
+/// rarely causes such a difference, even among thousands of equal groups.
 const FACTOR: f64 = 1.5;
 const MARGIN: f64 = 30.0;
 
 /// The named groups with their rates per second, hottest first.
 pub(crate) type Rates = Vec<(GroupId, f64)>;
 
-/// What a host remembers between scrapes. It is empty until the first.
+/// What a host remembers between scrapes. The state is empty until the first scrape.
 #[derive(Default)]
 pub(crate) struct Hottest {
     sampled: Option<Instant>,

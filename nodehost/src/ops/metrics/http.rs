@@ -40,7 +40,8 @@ pub(crate) struct Response {
 }
 
 impl Request {
-    /// Parses the bytes received so far. Returns `None` if more are needed, which is never so at the size limit.
+    /// Parses the bytes received so far. Returns `None` if more bytes are needed, which never happens at the size
+    /// limit.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut head = httparse::Request::new(&mut headers);

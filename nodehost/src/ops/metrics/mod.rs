@@ -1,8 +1,8 @@
 //! A host's metrics: their collection, their Prometheus text and the HTTP listener.
 //! A test generates the tables of `docs/reference/metrics.md` from their help texts.
 //!
-//! Invariants: the number of series depends on the number of peers, not on that of groups: at most thirty are named.
-//! A scrape wakes no group but the catalog's.
+//! Invariants: the number of series depends on the number of peers, not on the number of groups. At most thirty groups
+//! are named. A scrape wakes no group but the catalog's.
 
 mod activity;
 mod catalog;

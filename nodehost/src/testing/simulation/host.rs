@@ -83,7 +83,7 @@ impl SimHost {
             apply_workers: 1,
             journal_segment_bytes: 1 << 20,
             payload_bytes_max: 256 << 10,
-            // The default depends on the machine.
+            // The default limit depends on the computer that runs the test.
             log_memory_bytes_max: 1 << 30,
             disk_reserve_bytes: 0,
             ..NodeHostConfig::default()
@@ -124,7 +124,7 @@ impl SimHost {
         Ok(self.host.starter.start(vec![StartSpec::of(start, built)]).map(drop)?)
     }
 
-    /// Starts the first group and restarts its descendants. Others start when their groups invite this host.
+    /// Starts the first group and restarts its descendants. Other replicas start when their groups invite this host.
     pub(super) fn start_managed(
         &mut self,
         start: Start,

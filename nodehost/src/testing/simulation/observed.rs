@@ -24,7 +24,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
-/// The queries after a batch. Recoveries and opens are rare and can change any part of the state, so they get all.
+/// The number of queries checked after a batch. Recoveries and opens are rare and can change any part of the state, so
+/// all queries are checked after them.
 const BATCH_QUERIES: usize = 4;
 /// The events kept for a failure's report.
 const EVENTS_MAX: usize = 12;
@@ -56,7 +57,7 @@ impl Record {
         }
     }
 
-    /// Keeps the first failure, of which later ones are consequences.
+    /// Keeps only the first failure, because later failures are its consequences.
     pub(super) fn fail(&mut self, kind: FailureKind, message: String) {
         self.failure.get_or_insert((kind, message));
     }
@@ -86,7 +87,8 @@ impl Process {
         }
     }
 
-    /// Sometimes stops the disk at one of its next writes, which are the state machine's if it makes enough of them.
+    /// Sometimes stops the disk at one of its next writes. That write comes from the state machine if the state machine
+    /// writes often enough.
     fn maybe_crash(&self, permille: u32) {
         if let Some(rng) = &mut self.record.lock().crashes
             && self.is_alive()
@@ -191,7 +193,7 @@ struct Observed<S: Checkable> {
     references: Arc<Mutex<References<S>>>,
     /// The results of the last batch, until they are delivered.
     results: Vec<Result<S::Output, RequestError>>,
-    /// Another suspect than `apply`, if the state did not come from `apply` alone.
+    /// A suspect other than `apply` to name in a failure, if the state did not come from `apply` alone.
     origin: String,
 }
 
@@ -204,7 +206,7 @@ impl<S: Checkable> Observed<S> {
         (self.process.host, self.group)
     }
 
-    /// Names the group in a message, unless it is the first.
+    /// Names the group in a message, unless it is the run's first group.
     fn of_group(&self) -> String {
         if self.group == super::references::FIRST_GROUP { String::new() } else { format!(" (group {})", self.group) }
     }
@@ -227,7 +229,8 @@ impl<S: Checkable> Observed<S> {
         self.process.fail(kind, format_args!("{difference}{}\nthe replica diverged {advice}{origin}", self.of_group()));
     }
 
-    /// Takes and checks the results of the entries after `after`. Those through `skipped` were already in the storage.
+    /// Takes and checks the results of the entries after `after`. The entries through `skipped` were already in the
+    /// storage.
     fn check_outputs(&mut self, run: &Run, after: Index, skipped: Index, last: Index) {
         let completion = Completion::<S::Output>::new();
         self.machine.deliver(Some((&*completion, 0)));

@@ -1,4 +1,4 @@
-//! The reference state machine, and what it says that every replica must show at each index.
+//! The reference state machine, and the results that every replica must show at each index.
 //!
 //! Invariant: the reference applies each committed command once and alone, before any replica does.
 
@@ -27,7 +27,7 @@ pub(super) struct Oracle<S: Checkable> {
     states: BTreeMap<Index, State<S>>,
     /// The first commands, which only set the group up.
     setup: u64,
-    /// The index of the last such command or split.
+    /// The index of the last setup command or split.
     baseline: Index,
     has_effect: bool,
 }
@@ -105,7 +105,8 @@ impl<S: Checkable> Oracle<S> {
         Ok(())
     }
 
-    /// The hash decides if there is one: refusals may have different outputs too.
+    /// Compares the state hashes if they exist, because refused commands can change the outputs without changing the
+    /// state.
     fn differs_from_baseline(&self) -> bool {
         let (before, now) = (&self.states[&self.baseline], self.observe(&*self.reference, self.baseline, QUERIES));
         if before.hash.is_some() {
@@ -120,7 +121,8 @@ impl<S: Checkable> Oracle<S> {
         self.reference.check_split(split).is_ok()
     }
 
-    /// Applies an accepted split as the engine does, and returns `child` with its part. `rebuild` creates it anew.
+    /// Applies an accepted split as the engine does, and returns `child` with its part. `rebuild` creates the child's
+    /// state machine again.
     pub(super) fn split(
         &mut self,
         split: &Split,

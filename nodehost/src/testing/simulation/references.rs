@@ -1,4 +1,4 @@
-//! The references of a run's groups. A split that a reference accepts adds that of its child.
+//! The references of a run's groups. When a reference accepts a split, a reference for the child is added.
 
 use super::oracle::Oracle;
 use super::{Checkable, Machines, QueryGenerator};

@@ -30,7 +30,7 @@ const PROPOSAL_PERMILLE: u32 = 150;
 const FAULT_PERMILLE: u32 = 8;
 /// The chance of a proposed split in a tick, in thousandths.
 const SPLIT_PERMILLE: u32 = 10;
-/// With more groups, few commands would reach the one that has their keys.
+/// With more groups, few commands would reach the group that has their keys.
 const GROUPS_MAX: usize = 5;
 const SPLIT_TIMEOUT: Duration = Duration::from_millis(400);
 /// The commands applied after the last restart, to expose lost state that queries do not show.
@@ -320,7 +320,7 @@ impl<'a, S: Checkable> World<'a, S> {
             3 => self.crash(node, Crash::Kill),
             4 => self.crash(node, Crash::Shutdown),
             _ if self.partition.is_none() => {
-                // Usually long enough for the others to compact their logs, so that the host needs a snapshot.
+                // Usually long enough for the other hosts to compact their logs, so that the host needs a snapshot.
                 self.partition = Some((HOSTS[node], self.now_ms + self.rng.between(50, 600)));
                 self.record.lock().report.partitions += 1;
                 self.isolate(HOSTS[node], true);

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use tempfile::TempDir;
 use testkit::*;
 
-/// Calls `attempt` with disks that stop after 0, 1, 2... changes, until one lasts. Returns the number of crashes.
+/// Calls `attempt` with disks that stop after 0, 1, 2... changes, until a run finishes without a crash. Returns the
+/// number of crashes.
 fn crash_everywhere(mut run: impl FnMut(&SharedDisk, &TempDir)) -> usize {
     let crashes = (0..).take_while(|changes| {
         let disk = StoppingDisk::new(Arc::new(RealDisk));

@@ -63,7 +63,7 @@ impl Volume {
         Ok(OsFileSystem::default())
     }
 
-    /// Blocks only the first call. Returns whether this was it.
+    /// Blocks only the first call. Returns whether this call was the first.
     fn enter_once(&self, action: Action) -> bool {
         let mut frozen = self.0.frozen.lock();
         let is_first = *frozen == Some(action) && self.0.blocked.compare_exchange(0, 1, SeqCst, SeqCst).is_ok();

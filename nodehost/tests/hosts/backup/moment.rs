@@ -1,4 +1,5 @@
-//! A backup of the application's own state machines is one moment. The simulator has the races of the protocol.
+//! A backup of the application's own state machines captures all groups at one moment. The simulator tests the
+//! protocol's races.
 
 use super::{Node, attempt, cancel_at, patient, proceed, restored};
 use longboat::*;

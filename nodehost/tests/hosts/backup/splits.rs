@@ -47,7 +47,7 @@ fn a_split_before_the_parents_export_adds_the_child_and_one_after_it_does_not() 
         [(BackupPhase::Barrier, 0, halves()), (BackupPhase::Export, 1, vec![(0..KEYS, vec![10, 70])])]
     {
         let (shards, backup, mut split) = (with_counts(), temp_dir(), None);
-        // Ticks of the survey also report the barrier phase. A split during one is found by the export all the same.
+        // Ticks of the survey also report the barrier phase. A split during such a tick is still found by the export.
         let report = attempt(shards.host(1), &backup, patient(), |at| {
             if (at.phase, at.groups_done) == (phase, groups_done) {
                 split.get_or_insert_with(|| shards.split(1, PARENT, CHILD, 50).unwrap());

@@ -1,4 +1,4 @@
-//! Requests and handles of a deleted cursor do not affect the one that replaces it.
+//! Requests and handles of a deleted cursor do not affect the cursor that replaces it.
 use super::{GROUP, created, expect, kinds, next, put, single};
 use longboat::bytes::Bytes;
 use longboat::*;
@@ -58,7 +58,7 @@ impl Stalling {
     /// Delivers the stalled request, and waits until its entry is applied.
     fn release(&self) {
         let before = until("a read index", || self.group().read_index(TIMEOUT).unwrap().wait().ok());
-        // The lock keeps later frames behind these.
+        // The lock keeps later frames behind the stalled frames.
         let mut link = self.link.lock();
         let (to, frames) = link.stalled.take().expect("a request has stalled");
         frames.into_iter().for_each(|frame| self.hosts.network().deliver(CONSUMER, to, frame));

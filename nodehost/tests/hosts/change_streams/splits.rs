@@ -50,7 +50,7 @@ fn follows_splits<M: Kind>() {
     assert!(!split(&shards, 1, 9, 0), "the state machine refuses this one");
     assert!(split(&shards, 1, 2, 50));
     write(&shards, &[(1, 10), (1, 60), (2, 60), (2, 90)]);
-    // Every replica replays both splits; an on-disk one with its storage past them.
+    // Every replica replays both splits. An on-disk replica does so although its storage already includes the splits.
     shards.crash_all();
     let mut mirror = Mirror { ranges: [(PARENT, 0..KEYS)].into(), counts: BTreeMap::new() };
     let mut stream = cursor.changes(TIMEOUT).follow_splits();

@@ -9,7 +9,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// The timeout of requests that cannot succeed.
 const BRIEF: Duration = Duration::from_millis(200);
 
-/// Four hosts, of which the first three run [`GROUP`].
+/// Starts four hosts. The first three run [`GROUP`].
 fn start<M: TestMachine>() -> Hosts {
     let hosts = Hosts::in_memory(OUTSIDE, |setup| setup.factory::<M>("sum"));
     hosts.create(GROUP, "sum", &[1, 2, 3]).unwrap();
@@ -74,7 +74,8 @@ fn a_cut_off_replica_answers_only_within_the_bound<M: TestMachine<Query = (), An
     let (client, group) = (clients::<M>(&hosts), hosts.group::<M>(1, GROUP));
     let read = |bound, timeout| group.bounded_read((), bound, timeout).unwrap().wait();
     let before = hosts.put::<M>(2, GROUP, 7);
-    // The first read has no barrier to rely on, and its own has completed before a later read index.
+    // The first read has no earlier read barrier to rely on. That read's own barrier completes before any later read
+    // index.
     assert!(until("a read", || read(HOUR, TIMEOUT).ok()) >= before);
     until("a read index", || group.read_index(TIMEOUT).unwrap().wait().ok());
     let before = read(HOUR, TIMEOUT).unwrap();

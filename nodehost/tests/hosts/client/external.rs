@@ -1,4 +1,4 @@
-//! Clients in a process that is no host.
+//! Clients in a process that is not a host.
 
 use super::machines::{ALL, Bag};
 use super::{GROUP, count, failure};

@@ -1,4 +1,4 @@
-//! What an external client may not do, and what a bad one costs its host.
+//! What an external client may not do, and what a misbehaving client costs its host.
 
 use super::external::{bag, start};
 use super::machines::Bag;
@@ -50,8 +50,8 @@ fn only_the_listed_methods_and_the_applications_groups_are_reached() {
     }
     let is_open =
         |id: &u8| !matches!(call(Service::Cluster, vec![*id].into()), Err(CallError::Denied | CallError::NoService));
-    // Whether a group is deleted, the known hosts, whether a group awaits its restore, a group's version, and the
-    // listing.
+    // Clients may ask only for these things: whether a group is deleted, the known hosts, whether a group awaits its
+    // restore, a group's version, and the listing.
     assert_eq!(Vec::from_iter((0..=u8::MAX).filter(is_open)), [87, 95, 96, 165, 175]);
 
     let catalog = hosts[1].cluster().record().unwrap().group;
@@ -111,7 +111,7 @@ fn a_client_too_many_is_refused_until_another_leaves() {
 fn clients_that_hold_too_much_memory_are_closed_and_others_are_served() {
     let hosts = start(|setup| setup.options.endpoint.memory_bytes_max = 64 << 20);
     let connection = hosts.external(1);
-    // Each sends most of a frame. Two fit in half of the memory.
+    // Each connection sends most of a frame. Two such frames fit in half of the memory.
     let partial = [&FrameReader::header(&[], 16 << 20)[..], &vec![0; 15 << 20]].concat();
     let streams = Vec::from_iter((0..4).map(|_| greeted(&hosts[1])));
     streams.iter().for_each(|mut stream| drop(stream.write_all(&partial)));

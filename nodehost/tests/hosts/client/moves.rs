@@ -10,7 +10,7 @@ use testkit::*;
 const WRITERS: usize = 32;
 const MOVES: usize = 4;
 
-/// Moves the replica on the host that `choose` picks among the leader's and a follower's, under writers on that host.
+/// Moves a replica away while writers run on its host. `choose` picks either the leader's host or a follower's host.
 fn no_outcome_is_unknown(choose: fn([u64; 2]) -> u64) {
     let hosts = Hosts::start(4, |setup| {
         let steady = |group: GroupId| GroupConfig { election_timeout_ms: 3000, ..group_config(group.0, 0) };
@@ -82,7 +82,7 @@ fn a_removed_replica_waits_for_its_slow_state_machine() {
     wait_for("the commit", || hosts.group::<Bag>(other, GROUP).stale_read(7).is_ok_and(|count| count == 1));
     let removal = hosts[leader].cluster().remove_replica(GROUP, ReplicaId(follower), None, TIMEOUT);
     wait_for("the removal", || !hosts[other].replica(GROUP).unwrap().membership().contains(ReplicaId(follower)));
-    // Longer than a removed replica waits for its leader, and than its host waits for the notice.
+    // Sleep longer than a removed replica waits for its leader, and longer than its host waits for the removal notice.
     std::thread::sleep(Duration::from_secs(2));
     hosts.probe(follower).release();
     assert_eq!(output.wait(), Ok(1));

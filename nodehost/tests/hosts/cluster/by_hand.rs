@@ -15,7 +15,7 @@ pub(super) fn start(hosts: &Hosts, id: u64, members: impl IntoIterator<Item = u6
     hosts[id].start_replica(bootstrap(members), group_config(GROUP.0, id), Sum::default)
 }
 
-/// A new cluster whose first three hosts have begun the group at once. It holds 5.
+/// A new cluster whose first three hosts have bootstrapped the group at the same time. The group holds 5.
 fn with_group(count: u64) -> Hosts {
     let hosts = Hosts::start(count, defaults);
     hosts.found();

@@ -281,7 +281,7 @@ fn a_rebuild_takes_in_the_group_of_a_host_that_returns() {
     assert_eq!(hosts[3].cluster().record(), Some(report.record));
 }
 
-/// Host 4 has the state of a host whose invitation to the rebuilt catalog overtook the record.
+/// Host 4 acts as if it had been invited to the rebuilt catalog before it received the record of the rebuild.
 #[test]
 fn a_replica_of_an_unknown_catalog_is_kept_while_the_hosts_that_know_it_are_down() {
     let mut hosts = initialized(3);

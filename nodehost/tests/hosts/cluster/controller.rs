@@ -12,7 +12,7 @@ fn start(count: u64) -> Hosts {
     start_in(count, &[])
 }
 
-/// `zones` has those of the first hosts.
+/// `zones` has the zones of the first hosts.
 fn start_in(count: u64, zones: &'static [&str]) -> Hosts {
     let hosts = Hosts::start(count, |s: &mut Setup| {
         s.factory::<List>("list");

@@ -40,7 +40,8 @@ fn with_unmanaged_group(count: u64, members: std::ops::RangeInclusive<u64>) -> H
     hosts
 }
 
-/// Waits until a host that still awaits some peer has asked about its fence again. The answer of a new host shows that.
+/// Waits until a host that still awaits some peer has asked about its fence again. An answer from a newly added host
+/// shows that the question was repeated.
 fn await_round(hosts: &mut Hosts, id: u64) {
     let new = HostId(hosts.add_host());
     let node = &Arc::clone(hosts[id].cluster().node());
@@ -196,7 +197,7 @@ fn repair(hosts: &Hosts, id: u64) {
     hosts[1].cluster().add_replica(GroupId(1), HostId(id), ReplicaKind::Voter, None, TIMEOUT).wait().unwrap();
 }
 
-/// Hosts with one group on all, whose membership records no stores.
+/// Hosts that all run one group. The group's membership records no store IDs.
 pub(super) fn with_adopted_group(count: u64) -> Hosts {
     let hosts = Hosts::start(count, |s| s.factory_with::<Sum>("sum", |factory| factory.adopts(|_| true)));
     for id in 1..=count {
@@ -207,7 +208,7 @@ pub(super) fn with_adopted_group(count: u64) -> Hosts {
     hosts
 }
 
-/// Wipes all hosts but the first, and bootstraps the group again on the next ones, which are a majority.
+/// Wipes all hosts but the first, and bootstraps the group again on a majority that consists of wiped hosts.
 fn with_group_begun_anew(count: u64) -> Hosts {
     let (mut hosts, majority) = (with_adopted_group(count), 2..=count / 2 + 2);
     (2..=count).for_each(|id| hosts.wipe(id));

@@ -44,7 +44,7 @@ fn assert_untouched(hosts: &Hosts, value: u64) {
     assert_eq!(hosts.read::<List>(2, GROUP), [value]);
 }
 
-/// Seeds that lead to the hosts of a cluster, and count the queries that these have answered.
+/// Seeds that lead to the hosts of a cluster, and count the queries that those hosts have answered.
 struct Seeds {
     addresses: Vec<Address>,
     answers: Arc<AtomicUsize>,

@@ -163,8 +163,8 @@ pub(super) fn roll_back(hosts: &mut Hosts, dir: &TempDir) {
     reconcile(hosts);
 }
 
-/// Turns the backup of a cluster from before [`roll_back`] into the backup of an abandoned timeline of the present
-/// cluster, like those that the offline restore of an earlier release has left.
+/// Turns a backup from before [`roll_back`] into a backup of an abandoned timeline of the present cluster. The offline
+/// restore of an earlier release left such backups behind.
 fn claim<'a>(hosts: &Hosts, at: u64, dir: &'a TempDir) -> &'a TempDir {
     let (manifest, own) = (inspect_backup(dir).unwrap(), hosts[at].cluster().record().unwrap().cluster.0);
     if manifest.cluster.as_ref().is_some_and(|cluster| cluster.id != own) {
@@ -180,7 +180,7 @@ fn claim<'a>(hosts: &Hosts, at: u64, dir: &'a TempDir) -> &'a TempDir {
     dir
 }
 
-/// Has every host report its groups, and every replica of the catalog apply that.
+/// Makes every host report its groups, and every replica of the catalog apply the reports.
 pub(super) fn reconcile(hosts: &Hosts) {
     await_reports(hosts);
     let catalog = hosts[1].cluster().record().unwrap().group;
@@ -335,7 +335,7 @@ fn an_old_life_whose_host_was_misdirected_during_the_restore_does_not_split_and_
     hosts.put::<Counters>(3, G, 70);
     hosts.open(4);
     hosts.connected();
-    // Once the old incarnation has stopped, this splits the new incarnation.
+    // Once the old epoch has stopped, this call splits the group in its new epoch.
     drop(hosts[4].cluster().split_group(G, CHILD, "m", &[50], TIMEOUT).wait());
     assert!(!hosts[4].has_replica(CHILD));
     wait_for("the stray", || !hosts[4].cluster().node().stray_replicas().is_empty());
@@ -352,7 +352,7 @@ pub(super) fn reopen_on(hosts: &mut Hosts, id: u64, wrong: &TempDir) {
     hosts.connected();
 }
 
-/// Starts a host on its own directory, and waits until its replica of `CHILD` has stopped as a superseded one.
+/// Starts a host on its own directory, and waits until its replica of `CHILD` has stopped because it is superseded.
 #[track_caller]
 pub(super) fn assert_child_returns_superseded(hosts: &mut Hosts, id: u64) {
     hosts.close(id);

@@ -1,4 +1,4 @@
-//! What is recorded of one incarnation of a group says nothing about another, in backups, restores and recoveries.
+//! What is recorded of one epoch of a group says nothing about another epoch, in backups, restores and recoveries.
 
 use crate::recoveries::run_recovery;
 use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, NotRecovered};
@@ -63,8 +63,8 @@ fn delete(hosts: &Hosts, group: GroupId) {
     until("the deletion", || hosts[1].cluster().delete_group(group, TIMEOUT).wait().ok());
 }
 
-/// Waits until the catalog has a record of which `is_it` holds, and every running replica of the catalog has applied
-/// it.
+/// Waits until the catalog has a record that satisfies `is_it`, and every running replica of the catalog has applied
+/// that record.
 #[track_caller]
 fn recorded(hosts: &Hosts, group: GroupId, is_it: impl Fn(GroupRecord) -> bool) {
     wait_for("the record", || {
@@ -298,7 +298,7 @@ fn a_stale_cluster_backup_leaves_out_a_child_whose_parent_predates_the_split() {
     assert!(manifest.is_complete() && exported(&dir) == [G, OTHER], "{manifest:?}");
 }
 
-/// Gives the backup in `to` the first export of the one in `from`.
+/// Replaces the first export of the backup in `to` with the first export of the backup in `from`.
 fn replace_first_export(from: &Path, to: &Path) {
     let (export, mut manifest) = (inspect_backup(from).unwrap().groups[0], inspect_backup(to).unwrap());
     manifest.groups[0] = export;

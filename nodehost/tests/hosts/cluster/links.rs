@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use testkit::*;
 
 const GROUP: GroupId = GroupId(9);
-/// The pause before a question to the cluster, so that waiting does not keep it busy.
+/// The pause before each poll, so that polling does not keep the cluster busy.
 const POLL: Duration = Duration::from_millis(50);
 /// The delay of a frame on a slow network.
 const LATENCY: Duration = Duration::from_millis(20);
@@ -142,7 +142,7 @@ fn a_removed_replica_is_to_be_kept_while_its_group_has_no_leader() {
         drop(group.remove(ReplicaId(3), TIMEOUT).map(|removal| removal.wait()));
         group.membership().removed.contains(&ReplicaId(3))
     });
-    // Without its factory, it does not start and hear of its removal.
+    // Without its factory, the replica does not start and hear of its removal.
     hosts.open_with(3, |s| s.factories.clear());
     finding(&hosts, 1, FindingKind::StaleReplica, "remove-data");
     hosts.abort(2);
@@ -172,7 +172,7 @@ fn controller(hosts: &Hosts, id: u64) -> Option<ControllerStatus> {
 fn the_controller_does_not_count_the_far_end_of_a_broken_link_as_down() {
     let (hosts, marker) = (start_in_memory(), GroupId(1));
     hosts.create(marker, "list", &[2]).unwrap();
-    // Every host has a broken link, so no other could do better.
+    // Every host has a broken link, so no other host could do better.
     cut(&hosts, vec![[1, 2], [3, 4], [4, 5]]);
     // Only a survey after the cut finds this.
     hosts[2].stop_replica(marker).unwrap();

@@ -33,7 +33,7 @@ fn outcomes(report: &RecoveryReport) -> Vec<(GroupId, RecoveryOutcome)> {
     report.groups.iter().map(|group| (group.group, group.outcome)).collect()
 }
 
-/// Stops the followers of `G`, whose hosts keep running. Returns the leader's host and theirs.
+/// Stops the followers of `G`, whose hosts keep running. Returns the leader's host and the followers' hosts.
 fn stop_followers(hosts: &Hosts) -> (u64, Vec<u64>) {
     let leader = hosts.leader(G);
     let others: Vec<u64> = hosts.holders(G).into_iter().filter(|id| *id != leader).collect();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use testkit::*;
 
 const GROUPS: [GroupId; 4] = [GroupId(1), GroupId(2), GroupId(3), GroupId(4)];
-/// The pause before a question to the cluster, so that waiting does not keep it busy.
+/// The pause before each poll, so that polling does not keep the cluster busy.
 const POLL: Duration = Duration::from_millis(20);
 
 /// Hosts with a catalog. Each group starts on the first three, and holds its own ID.

@@ -53,7 +53,7 @@ fn only(groups: &[GroupId]) -> OnlineRestoreOptions {
     OnlineRestoreOptions::default().groups(groups.iter().copied()).timeout(TIMEOUT)
 }
 
-/// Restores online, and repeats that while an election on a busy machine keeps it from deciding.
+/// Restores online, and repeats the restore while an election on a busy machine leaves it undecided.
 fn restore(
     hosts: &Hosts,
     at: u64,
@@ -97,7 +97,7 @@ fn record(hosts: &Hosts, at: u64, group: GroupId) -> Option<GroupRecord> {
     until("the catalog", || hosts[at].cluster().group_record(group, TIMEOUT).wait().ok())
 }
 
-/// Has every host report its groups, and every replica of the catalog apply that.
+/// Makes every host report its groups, and every replica of the catalog apply the reports.
 fn reconcile(hosts: &Hosts, at: u64) {
     until("the reports", || hosts[at].cluster().stray_replicas(TIMEOUT).wait().ok());
     let catalog = hosts[at].cluster().record().unwrap().group;
@@ -134,7 +134,7 @@ fn a_deleted_group_comes_back_with_its_voters<M: TestMachine<Query = (), Answer 
     let mut hosts = start_with::<M>(4, true, &[1, 2, 3]);
     hosts.create(CHILD, "m", &[2, 3, 4]).unwrap();
     let dir = back_up(&hosts);
-    // The second round finds a tombstone of the first, on a host that has restarted.
+    // The second round finds a tombstone from the first round, on a host that has restarted.
     for (at, epoch) in [(4, 2), (4, 3), (2, 4)] {
         hosts.put::<M>(hosts.leader(G), G, 71);
         delete(&hosts, 1, G);
@@ -317,7 +317,7 @@ fn parents_and_children_are_restored_only_from_one_side_of_their_split() {
     assert_eq!(span(&hosts, 1, G), (0, 100));
     [CHILD, THIRD].into_iter().for_each(|group| assert_owned(restore(&hosts, 1, &after, only(&[group])), group, G));
 
-    // A later incarnation of the parent has given the same keys to another child.
+    // A later epoch of the parent has given the same keys to another child.
     let sibling = GroupId(4);
     split(&hosts, 1, G, sibling, 40);
     delete(&hosts, 1, G);

@@ -1,4 +1,4 @@
-//! A rollback replaces a group in one call, keeps its old state, and is finished if its caller is not.
+//! A rollback replaces a group in one call, keeps its old state, and completes even if its caller stops.
 
 use super::restore_sources::{G, OTHER, back_up, founded, options, start_by_hand};
 use crate::recoveries::run_recovery;

@@ -11,7 +11,7 @@ use testkit::*;
 
 pub(super) const GROUP: GroupId = GroupId(9);
 const OTHER: GroupId = GroupId(1);
-/// The pause before a question to the cluster, so that waiting does not keep it busy.
+/// The pause before each poll, so that polling does not keep the cluster busy.
 const POLL: Duration = Duration::from_millis(50);
 
 /// Hosts with a catalog, whose repairs are off.
@@ -259,7 +259,7 @@ fn a_group_with_a_witness_is_healthy_at_its_own_size() {
     await_on(&hosts, GROUP, &[1, 2, 3]);
 }
 
-/// Runs one of hosts 1 and 2 once on a wrong directory, so that the other fences it.
+/// Runs one of hosts 1 and 2 once on a wrong directory, so that the other host fences it.
 fn visit_wrong_directory(hosts: &mut Hosts, id: u64) {
     let wrong = temp_dir();
     for is_wrong in [true, false] {

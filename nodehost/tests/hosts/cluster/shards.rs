@@ -86,8 +86,8 @@ fn a_shard_that_cannot_begin_or_has_no_factory_fails_the_call_with_its_cause() {
     wait_for("the failure", || call(groups.next().unwrap()).unwrap_err().to_string().contains("old storage"));
 }
 
-/// Five hosts, whose catalog has the intent to create shard 1 on the first three. No replica has begun, and `dead` are
-/// down.
+/// Five hosts whose catalog records the intent to create shard 1 on the first three hosts. No replica has started, and
+/// the hosts in `dead` are down.
 fn interrupted(dead: &[u64]) -> Hosts {
     let broken = Arc::new(AtomicBool::new(true));
     let is_broken = Arc::clone(&broken);

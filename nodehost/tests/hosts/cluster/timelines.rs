@@ -1,4 +1,4 @@
-//! No host with another history enters the timeline that the offline restore of an earlier release has started.
+//! A timeline that an earlier release's offline restore has started admits no host with a different history.
 
 use longboat::TimelineState::{Replaced, Serving};
 use longboat::view::{Finding, FindingKind};

@@ -1,4 +1,4 @@
-//! Backups of a group that hosts on wrong directories have begun anew, and of one that only looks like it.
+//! Backups of a group that was bootstrapped again on wrong directories, and of a group that only appears to have been.
 
 use super::fences::{add_catalog, begin_anew_unseen, move_replica, own_replica, with_adopted_group};
 use longboat::*;

@@ -65,7 +65,7 @@ fn the_first_host_to_return_from_a_wrong_directory_keeps_the_only_copy() {
         wait_for("a plan without steps", || {
             hosts[5].cluster().layout().wait().unwrap().plan(&PlanOptions::default()).unwrap().steps.is_empty()
         });
-        // The controller would take this step after a survey that came too early.
+        // The controller would request this move if its survey did not yet show that host 4 has the only copy.
         wait_for("the refusal", || {
             let error = hosts[5].cluster().move_replica(GROUP, replica, HostId(4), None, TIMEOUT).wait().unwrap_err();
             error.to_string().contains("only copy")
@@ -272,7 +272,8 @@ fn create_twin(count: u64, wrong: &Path) -> Hosts {
     hosts
 }
 
-/// Has host `last` delete the twin, and returns hosts 1 and 2 to their directories while it runs on its wrong one.
+/// Has host `last` delete the twin, and returns hosts 1 and 2 to their directories while host `last` still runs on its
+/// wrong directory.
 fn assert_outlives_twin(mut hosts: Hosts, last: u64) {
     wait_for("the deletion", || {
         drop(hosts[last].cluster().delete_group(GROUP, Duration::from_secs(1)).wait());
@@ -337,8 +338,8 @@ fn bootstrap_on_three(hosts: &Hosts) {
     (1..=3).for_each(|id| drop(hosts.read::<List>(id, GROUP)));
 }
 
-/// Hosts without a catalog, all on their own directories. Host 4 has stayed on its own while the others deleted a twin
-/// with a cursor, whose remains outrank those of a group without one.
+/// Hosts without a catalog, all on their own directories. Host 4 kept its directory while the other hosts deleted a
+/// twin group that had a cursor. The record of such a deletion outranks the record of a group without a cursor.
 fn with_record_of_twin() -> Hosts {
     let (wrong, mut hosts) = (temp_dir(), Hosts::start(4, plain));
     hosts.finalized();

@@ -12,7 +12,7 @@ use testkit::*;
 
 const REQUESTS: usize = 100;
 const REPLY_BYTES: usize = 2 << 20;
-/// The time that the link takes for a reply. All of them take longer than a client's first attempt.
+/// The time that the link takes for a reply. All replies together take longer than a client's first attempt.
 const REPLY_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
@@ -78,8 +78,8 @@ impl StateMachine for Bulky {
     }
 }
 
-/// Makes the small requests and then the large ones, each all at once, from a host without replicas. Returns how many
-/// large answers were made, and how many sent. The link takes the first of them after `delay`.
+/// Sends all small requests at once and then all large requests at once, from a host without replicas. Returns how many
+/// large answers were produced, and how many were sent. The link accepts the first large answer after `delay`.
 fn answers(
     [small, large]: [usize; 2],
     delay: Duration,

@@ -43,7 +43,7 @@ fn share(path: &Path) {
 fn data_journal_exports_and_backups_are_private() {
     let root = temp_dir();
     let [data, journal, backup] = ["data", "journal", "backup"].map(|name| root.path().join(name));
-    // As an operator creates them with the umask 022.
+    // Create the directories as an operator with the umask 022 would.
     for dir in [&data, &journal, &backup] {
         fs::create_dir(dir).unwrap();
     }
@@ -60,7 +60,7 @@ fn data_journal_exports_and_backups_are_private() {
     host.close(TIMEOUT).unwrap();
     assert_eq!(readable(root.path()), Vec::<PathBuf>::new());
 
-    // As release 0.1.4 has left them. The small files beside the stores hold no values.
+    // Give the files the permissions that release 0.1.4 left. The small files beside the stores hold no values.
     share(root.path());
     NodeHost::open(config).unwrap().close(TIMEOUT).unwrap();
     let mut left = [readable(&data), readable(&journal)].concat();

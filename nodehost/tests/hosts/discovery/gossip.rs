@@ -54,7 +54,8 @@ fn all_hosts_return_at_new_addresses_given_one_seed_that_resolves(mut hosts: Dep
 fn hosts_swap_addresses(mut hosts: Deployment) {
     hosts.start_three();
     hosts.expect_mesh(&[1, 2, 3]);
-    // First beside a host that stays, then with no correct address left. Neither needs a seed.
+    // The hosts move first while one host stays, and then all together, which leaves no correct address. Neither case
+    // needs a seed.
     for slots in [&[2, 3][..], &[1, 2, 3]] {
         let mut addresses: Vec<_> = slots.iter().map(|slot| hosts.close(*slot)).collect();
         addresses.rotate_left(1);

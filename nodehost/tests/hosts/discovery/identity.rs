@@ -117,7 +117,7 @@ fn a_stranger_needs_a_certificate_of_the_deployment() {
         host.options.discovery.seeds = vec![first.into()];
         host.config.peers.insert(HostId(1), first);
     };
-    // In plaintext, which host 1 accepts only from static peers; with another CA; in another deployment.
+    // The strangers use plaintext (which host 1 accepts only from static peers), another CA, or another deployment.
     hosts.open(2, |host| {
         stranger(host);
         (host.options.tls, host.options.discovery.insecure) = (None, true);

@@ -28,7 +28,7 @@ impl Node {
 }
 
 struct State {
-    /// The first is the root. None is ever freed, so handles outlive renames and removals.
+    /// The first node is the root. No node is ever freed, so handles outlive renames and removals.
     nodes: Vec<Node>,
     locked: BTreeSet<PathBuf>,
 }

@@ -25,7 +25,7 @@ fn create(hosts: &Hosts, voters: u64) -> PendingPlacement<GroupLocation> {
     hosts[1].cluster().create_group(new, TIMEOUT)
 }
 
-/// Hosts of which the first `voters` have the parent, with the keys 10 and 70.
+/// Starts hosts. The first `voters` hosts run the parent, which has the keys 10 and 70.
 fn start(count: u64, voters: u64) -> (Hosts, Vec<Store>) {
     let (hosts, stores) = open(count);
     create(&hosts, voters).wait().unwrap();

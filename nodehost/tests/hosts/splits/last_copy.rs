@@ -10,7 +10,7 @@ use testkit::*;
 
 const GROUP: GroupId = GroupId(1);
 const CHILD: GroupId = GroupId(2);
-/// Occupied keys that defer the group's snapshots, and that make them obsolete.
+/// Ranges of occupied keys. The first range defers the group's snapshots, and the second makes them obsolete.
 const DEFERS: Range<u8> = 0..200;
 const OBSOLETES: Range<u8> = 50..60;
 const ELECTION: Duration = Duration::from_millis(800);
@@ -57,7 +57,7 @@ impl Scene {
             scene.hosts.partition(&[follower]);
             scene.stores[follower as usize].occupy(Some(occupied.clone()));
             (0..3).for_each(|_| scene.write(key));
-            // Until the leader keeps no log for the follower.
+            // Sleep until the leader keeps no log for the follower.
             sleep(Duration::from_millis(3500));
             scene.write(key);
             let compact = SnapshotOptions::default().with_compaction_overhead(0);
@@ -177,7 +177,8 @@ fn the_only_voter_supplies_the_one_that_replaces_it() {
 }
 
 impl Scene {
-    /// Host 1 has the state, and the others' first command is deferred. It is the group's first entry, or a later one.
+    /// Host 1 has the state, and the others' first command is deferred. That command is the group's first entry or a
+    /// later entry.
     fn with_deferred_claim(is_first_entry: bool) -> Self {
         let (hosts, stores) = start();
         let scene = Self { hosts, stores, holder: 1, others: [2, 3] };

@@ -37,17 +37,17 @@ pub(super) fn replicas_know_their_children_after_replays_and_snapshots<M: Kind>(
     shards.increment(1, PARENT, 10);
     assert_eq!((children(&shards, 2, PARENT), children(&shards, 2, CHILD)), (expected.to_vec(), vec![]));
 
-    // From the log.
+    // The lineage is recovered from the log.
     shards.close(2);
     assert_eq!(stored(shards.dir(2)), expected);
     shards.open(2);
     assert_eq!(children(&shards, 2, PARENT), expected);
-    // From the leader's snapshot.
+    // The lineage is recovered from the leader's snapshot.
     (1..=2).for_each(|i| shards.compact(i, PARENT));
     shards.open(3);
     assert_eq!(children(&shards, 3, PARENT), expected);
     assert!(shards.group(3, PARENT).info().snapshots_installed > 0);
-    // From the local snapshots, also of a deleted child.
+    // The lineage is recovered from the local snapshots, and includes a deleted child.
     shards.read(3, CHILD);
     shards.host(1).cluster().delete_group(CHILD, TIMEOUT).wait().unwrap();
     shards.crash_all();

@@ -1,5 +1,5 @@
-//! An on-disk state machine whose groups share one store per host. Each owns a range of keys, and records those
-//! written.
+//! An on-disk state machine whose groups share one store per host. Each group owns a range of keys, and records the
+//! keys that were written.
 
 use longboat::*;
 use std::collections::{BTreeMap, BTreeSet};

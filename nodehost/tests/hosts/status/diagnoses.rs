@@ -1,4 +1,4 @@
-//! Each problem is logged unasked, is diagnosed with its cause, and ends with its remedy.
+//! Each problem is logged without a status request, is diagnosed with its cause, and ends with its remedy.
 //!
 //! The problems that need an import, a corrupt journal, a rolled-back store or stalled threads are checked by the tests
 //! of those subjects, with [`await_problem`].

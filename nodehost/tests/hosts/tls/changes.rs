@@ -70,7 +70,8 @@ fn the_ca_is_rotated_under_load_and_a_restarted_host_returns() {
     write(&cluster.group(1, 1), 1);
 }
 
-/// Forwards connections to `target`. Until `is_open`, each one stops after half a full TLS record towards it.
+/// Forwards connections to `target`. Until `is_open`, each connection stops after it has sent half of a full TLS record
+/// to `target`.
 fn narrow_relay(target: SocketAddr, is_open: Arc<OnceLock<()>>) -> SocketAddr {
     relay(target, move |mut from, mut to| {
         let budget = if to.peer_addr().is_ok_and(|peer| peer == target) { 8 << 10 } else { u64::MAX };
@@ -113,7 +114,8 @@ fn a_snapshot_transfer_survives_a_ca_rotation() {
 }
 
 impl Single {
-    /// Waits until it closes established connections of `peer` in both directions. Only inbound ones have an address.
+    /// Waits until this host closes its established connections with `peer` in both directions. Only inbound
+    /// connections have an address.
     fn expect_closed(&self, peer: &Self, reason: &str) {
         self.expect_warning(&[&format!("connection closed host={} why=", peer.id), reason]);
         self.expect_warning(&[&format!("connection closed host={} address=", peer.id), reason]);

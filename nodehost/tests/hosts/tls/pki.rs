@@ -11,7 +11,7 @@ use testkit::*;
 pub(crate) struct Authority {
     /// The root's certificate.
     pub(super) pem: String,
-    /// The certificates between the root and those that this CA issues.
+    /// The certificates between the root and the certificates that this CA issues.
     intermediates: String,
     params: CertificateParams,
     key: KeyPair,

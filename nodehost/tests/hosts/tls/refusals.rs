@@ -1,5 +1,5 @@
 //! Peers that must be refused. A host does not load a bad certificate, so here a plaintext host sits behind tunnels
-//! that present one.
+//! that present a bad certificate.
 
 use super::pki::{Authority, Identity, expiring, named, of};
 use super::{Single, start_tls, unique_id};

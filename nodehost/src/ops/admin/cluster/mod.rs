@@ -1,6 +1,6 @@
 //! The `cluster` requests, which act on the whole cluster through any host.
 //!
-//! To add one, write a function that takes the host, its own arguments and the reply, and name it in [`execute`].
+//! To add a request, write a function that takes the host, its own arguments and the reply, and name it in [`execute`].
 
 mod backup;
 mod catalog;
@@ -26,7 +26,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Runs the request in `line` on its connection's thread, which it may block.
+/// Runs the request in `line` on its connection's thread, which the request may block.
 pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Reply) -> Result<Value, Failure> {
     let call = Call { host, line, reply };
     match name {

@@ -1,4 +1,4 @@
-//! Waits for a cluster operation on a connection's thread, and tells the client how far it is.
+//! Waits for a cluster operation on a connection's thread, and tells the client the operation's progress.
 
 use super::{Failure, Reply};
 use longboat_cluster::blocking::thread_waker;
@@ -31,7 +31,7 @@ impl Progress {
 }
 
 impl Reply {
-    /// Blocks until `operation` resolves. Drops it and fails if the client leaves or the host closes.
+    /// Blocks until `operation` resolves. Drops the operation and fails if the client leaves or the host closes.
     pub(super) fn wait<T, E>(&mut self, operation: impl Future<Output = Result<T, E>>) -> Result<T, Failure>
     where
         Failure: From<E>,

@@ -1,5 +1,5 @@
-//! The requests `restore` and `init_from`. A restore goes on if its client disconnects. A rollback does so only once it
-//! has begun to stop its groups.
+//! The requests `restore` and `init_from`. A restore goes on if its client disconnects. A rollback goes on after a
+//! disconnection only if it has begun to stop its groups.
 
 use super::super::request::ExportTimeout;
 use super::{Failure, Progress, Reply};

@@ -35,7 +35,8 @@ fn timeout(timeout_ms: Option<Timeout>) -> Duration {
     timeout_ms.map_or(DEFAULT_TIMEOUT, Timeout::millis)
 }
 
-/// Waits for a view. Its timeout is kept by the poller, so this also gives up if that has stalled.
+/// Waits for a view of the cluster. The poller enforces the view's timeout, so this function also gives up by itself in
+/// case the poller has stalled.
 fn wait<T: Send + 'static>(
     host: &NodeHost,
     timeout_ms: Option<Timeout>,
@@ -53,7 +54,7 @@ fn wait<T: Send + 'static>(
     }))
 }
 
-/// Adds what the controller does and waits for, as lines of text.
+/// Returns the cluster's health, and adds lines of text that say what the controller does and waits for.
 pub(super) fn health(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Value, Failure> {
     let health = wait(host, args.timeout_ms, reply, |cluster, timeout| cluster.health(timeout))?;
     let mut result = serde_json::to_value(&health)?;
@@ -65,7 +66,7 @@ pub(super) fn health(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<V
     Ok(result)
 }
 
-/// Adds the addresses, which the cluster layer does not know.
+/// Lists the hosts and adds their addresses, which the cluster layer does not know.
 pub(super) fn hosts(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Value, Failure> {
     let Hosts { coverage, hosts, .. } = wait(host, args.timeout_ms, reply, |cluster, timeout| cluster.hosts(timeout))?;
     let (known, mut rows) = (host.hosts(), Vec::new());

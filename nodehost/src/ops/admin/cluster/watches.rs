@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const RANGES_AT_ONCE: usize = 256;
-/// How often a removal looks for the cursors that splits have passed on meanwhile, and how long it waits in between.
+/// The most passes in which a removal looks for cursors that split children have inherited meanwhile, and the pause
+/// between passes.
 const PASSES_MAX: usize = 20;
 const PASS_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -37,7 +38,7 @@ type WatchId = (String, String);
 struct Watch {
     start: Vec<u8>,
     end: Option<Vec<u8>>,
-    /// In the order of their keys.
+    /// The watch's ranges, in key order.
     groups: Vec<GroupId>,
     lag_bytes: u64,
     is_expired: bool,
@@ -79,7 +80,8 @@ async fn remove(
     let unfinished = |why: String| Failure::new("unfinished", format_args!("{why}; repeat the command"));
     for _ in 0..PASSES_MAX {
         for ((_, cursor), watch) in listing.watches.iter().filter(|(id, _)| chosen.contains_key(id)) {
-            // From the left, so that a consumer takes an interrupted removal for a gap, and not for a creation.
+            // Delete in key order, so that a consumer sees an interrupted removal as a gap, and not as a watch that is
+            // being created.
             for group in &watch.groups {
                 match async { host.cursor(*group, cursor)?.delete(timeout).await }.await {
                     // The range may have merged.

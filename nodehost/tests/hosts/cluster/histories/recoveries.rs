@@ -13,7 +13,7 @@ fn a_host_that_was_declared_lost_by_mistake_can_continue_the_cluster() {
     hosts.open(2);
     let _ = recover(&hosts, 2, &[1]);
     let count = hosts.put::<Counters>(2, G, 70);
-    // The later recovery has not banned this host, and so believes it.
+    // The later recovery has not banned this host, and so does not fence it.
     hosts.open(3);
     assert_has(&until("the notice", || hosts[2].info().failed), "keep it");
     [2, 3].into_iter().for_each(|id| hosts.abort(id));

@@ -1,4 +1,5 @@
-//! A group that was started by hand, or belongs to another cluster or timeline, is not taken for the one with its ID.
+//! A group that was started by hand, or belongs to another cluster or timeline, is not mistaken for another group with
+//! the same ID.
 
 use super::*;
 
@@ -64,8 +65,8 @@ fn a_restore_is_refused_while_a_host_runs_on_the_directory_of_another_cluster() 
     assert!(hosts.holders(G).is_empty());
 }
 
-/// `G` is unsplit again on host 4. Also returns the backup of an abandoned timeline, on which `G`, in the same epoch,
-/// has split off `CHILD` at 80 and `THIRD` at 50.
+/// `G` is unsplit again on host 4. Also returns the backup of an abandoned timeline. On that timeline, `G` has the same
+/// epoch and has split off `CHILD` at 80 and `THIRD` at 50.
 fn abandon_split() -> (Hosts, TempDir) {
     let mut hosts = start_on(4, &[4]);
     hosts.create(OTHER, "m", &[1, 2, 3]).unwrap();

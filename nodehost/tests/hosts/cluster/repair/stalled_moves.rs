@@ -92,7 +92,8 @@ fn a_decommission_that_is_undone_while_the_catalog_moves_retires_no_host() {
     (options.plan.balance, options.stall_timeout) = (false, TIMEOUT);
     let running = hosts[1].cluster().decommission(HostId(3), &options, |_| ControlFlow::Continue(()));
     wait_for("the catalog's move", || hosts[4].has_replica(catalog(&hosts)));
-    // The controller may have begun that move. This lets the decommission reach it, but either order must end alike.
+    // The controller may have begun that move. The sleep lets the decommission reach the move, but both orders must
+    // give the same result.
     std::thread::sleep(Duration::from_secs(1));
     wait_for("the undo", || hosts[2].cluster().cancel_decommission(HostId(3)).wait().is_ok());
     disk.set_free_bytes(u64::MAX / 4);
