@@ -61,15 +61,27 @@ impl Stamp {
         matches!(self, Self::Key { at, exists: false, .. } | Self::Span { at, .. } if mark > *at)
     }
 
-    /// Whether all `stamps` hold at the position `now` of the rows. The locks of `own` do not count.
-    pub(super) fn all_hold(
+    /// Whether all `stamps` hold at the position `now` of the rows. The locks of `own` do not count. `loaded` returns
+    /// the cells that the caller has already read.
+    pub(super) fn all_hold<'a>(
         stamps: &[Self],
         rows: &Rows<'_>,
         now: Position,
         own: Option<&TxnId>,
+        loaded: impl Fn(&Bytes) -> Option<&'a Cell>,
     ) -> Result<bool, Abort> {
         for stamp in stamps {
-            if !stamp.holds(rows, now, own)? {
+            let holds = match stamp {
+                Self::Key { at, .. } | Self::Span { at, .. } if *at == now => true,
+                // After a recovery or a restore, a row may be older than the row that was read.
+                Self::Key { at, .. } | Self::Span { at, .. } if at.tenure != now.tenure => false,
+                Self::Key { key, .. } | Self::Life { key, .. } => match loaded(key) {
+                    Some(cell) => stamp.accepts(cell, own),
+                    None => stamp.accepts(&Cell::load(rows, key)?, own),
+                },
+                Self::Span { span, heads, .. } => stamp.count_heads(rows, span, own)? == Some(*heads),
+            };
+            if !holds {
                 rows.count(super::CONFLICTS, 1);
                 return Ok(false);
             }
@@ -77,32 +89,27 @@ impl Stamp {
         Ok(true)
     }
 
-    fn holds(&self, rows: &Rows<'_>, now: Position, own: Option<&TxnId>) -> Result<bool, Abort> {
-        let is_free = |cell: &Cell| cell.lock.as_ref().is_none_or(|lock| Some(&lock.id) == own);
-        let is_unchanged = |cell: &Cell, at| is_free(cell) && cell.head.as_ref().is_none_or(|head| head.version <= at);
-        match self {
-            Self::Key { at, .. } | Self::Span { at, .. } if *at == now => Ok(true),
-            // After a recovery or a restore, a row may be older than the row that was read.
-            Self::Key { at, .. } | Self::Span { at, .. } if at.tenure != now.tenure => Ok(false),
-            Self::Key { key, at, exists } => {
-                let cell = Cell::load(rows, key)?;
-                Ok(is_unchanged(&cell, *at) && cell.head.is_some() == *exists)
+    /// Returns `None` if the stamp does not accept some cell of `span`.
+    fn count_heads(&self, rows: &Rows<'_>, span: &Span, own: Option<&TxnId>) -> Result<Option<usize>, Abort> {
+        let mut heads = 0;
+        for row in rows.scan(span) {
+            let cell = Cell::decode(&row?.1)?;
+            if !self.accepts(&cell, own) {
+                return Ok(None);
             }
-            Self::Span { span, at, heads } => {
-                let mut found = 0;
-                for row in rows.scan(span) {
-                    let cell = Cell::decode(&row?.1)?;
-                    if !is_unchanged(&cell, *at) {
-                        return Ok(false);
-                    }
-                    found += usize::from(cell.head.is_some());
-                }
-                Ok(found == *heads)
-            }
-            Self::Life { key, created } => {
-                let cell = Cell::load(rows, key)?;
-                Ok(is_free(&cell) && cell.head.is_some_and(|head| head.created == *created))
-            }
+            heads += usize::from(cell.head.is_some());
         }
+        Ok(Some(heads))
+    }
+
+    /// Whether the cell of one of the stamp's keys is free and unchanged.
+    fn accepts(&self, cell: &Cell, own: Option<&TxnId>) -> bool {
+        let is_unchanged = match (self, &cell.head) {
+            (Self::Key { at, exists, .. }, Some(head)) => *exists && head.version <= *at,
+            (Self::Key { exists, .. }, None) => !exists,
+            (Self::Span { at, .. }, head) => head.as_ref().is_none_or(|head| head.version <= *at),
+            (Self::Life { created, .. }, head) => head.as_ref().is_some_and(|head| head.created == *created),
+        };
+        is_unchanged && cell.lock.as_ref().is_none_or(|lock| Some(&lock.id) == own)
     }
 }

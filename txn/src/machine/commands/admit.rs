@@ -3,7 +3,7 @@
 use super::Output;
 use crate::limits::REPLACED_BYTES_MAX;
 use crate::machine::{CONFLICTS, Cell, Locks, Stamp, Write};
-use longboat_ranges::{Abort, Rows};
+use longboat_ranges::{Abort, Bytes, Rows};
 
 /// The size at which a conflict lists no further locks. Outputs are replicated, so it must never change.
 const LISTED_BYTES: usize = 64 << 10;
@@ -36,6 +36,7 @@ pub(super) fn admit(rows: &Rows<'_>, writes: &[Write], stamps: &[Stamp]) -> Resu
         rows.count(CONFLICTS, 1);
         return Ok(Err(Output::Conflict(locks)));
     }
-    let holds = Stamp::all_hold(stamps, rows, rows.position()?, None)?;
+    let loaded = |key: &Bytes| Some(&cells[writes.binary_search_by(|write| write.key.cmp(key)).ok()?]);
+    let holds = Stamp::all_hold(stamps, rows, rows.position()?, None, loaded)?;
     Ok(if holds { Ok(cells) } else { Err(Output::Conflict(locks)) })
 }

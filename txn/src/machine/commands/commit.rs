@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Commit {
-    /// At most one write per key.
+    /// At most one write per key, in the order of the keys.
     pub(crate) writes: Vec<Write>,
     pub(crate) stamps: Vec<Stamp>,
     /// Whether the output has the position, which costs each replica a row.

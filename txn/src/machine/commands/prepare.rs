@@ -13,7 +13,7 @@ pub(crate) struct Prepare {
     /// `None` in the command that locks the primary key. That command comes first, and its output is the position.
     pub(crate) locked_at: Option<Position>,
     pub(crate) date: Date,
-    /// At most one write per key.
+    /// At most one write per key, in the order of the keys.
     pub(crate) writes: Vec<Write>,
     /// The stamps of the written keys. The locks keep these stamps true until the decision.
     pub(crate) stamps: Vec<Stamp>,

@@ -61,7 +61,7 @@ impl Read {
         };
         if self.is_stamped {
             found.at = rows.position()?;
-            if !Stamp::all_hold(&self.stamps, rows, found.at, self.own.as_ref())? {
+            if !Stamp::all_hold(&self.stamps, rows, found.at, self.own.as_ref(), |_| None)? {
                 return Ok(None);
             }
             let mark = rows.mark()?;
