@@ -16,7 +16,8 @@ pub enum StartError {
     /// The group is already running on this host.
     #[error("group {0} is already started on this host")]
     AlreadyStarted(GroupId),
-    /// The replica has stopped, but its state machine is stalled in a call and holds its storage until that returns.
+    /// The replica has stopped, but its state machine is stalled in a call and holds its storage until the call
+    /// returns.
     #[error("group {0} has stopped, but its stalled state machine still holds its storage; retry when it resumes")]
     MachineStalled(GroupId),
     /// The data of the group's previous replica is being removed. Afterwards the group can start under a new replica
@@ -26,14 +27,14 @@ pub enum StartError {
     /// The data directory has no replica of the group to restart.
     #[error("group {0} has no replica in this data directory")]
     NotFound(GroupId),
-    /// The host is empty, and has neither founded nor joined a cluster. Repeat the call once it has.
+    /// The host is empty, and has neither founded nor joined a cluster. Repeat the call once the host belongs to a
+    /// cluster.
     #[error(
         "this host belongs to no cluster yet; check that the volumes with the data directories are mounted, and that the \
          other hosts run; only if the cluster is new, run `longboat cluster init --new`"
     )]
     NotFounded,
-    /// The group has begun, and this data directory is not the one in which this host's replica began. The host may
-    /// keep running.
+    /// The group has begun, but this host's replica began in a different data directory. The host may keep running.
     #[error(
         "group {0} has begun already, and this data directory lacks its replica; check that the volume is mounted; if \
          the data is lost, keep the host running, and replace the replica by a new one that starts with Join"
@@ -48,7 +49,8 @@ pub enum StartError {
     /// The group was deleted.
     #[error("group {0} was deleted, and its ID cannot be reused")]
     GroupDeleted(GroupId),
-    /// The cluster must finalize its upgrade before a host can begin a group. That also gives it a catalog.
+    /// The cluster must finalize its upgrade before a host can begin a group. Finalizing also gives the cluster a
+    /// catalog.
     #[error("the upgrade is not finalized; upgrade all hosts, then run `longboat upgrade finalize`")]
     NotFinalized,
     /// The catalog, which records each new group, has not answered. Repeating the call is safe.
@@ -106,8 +108,8 @@ pub enum StartError {
         /// The group's members.
         stored: Vec<(ReplicaId, HostId)>,
     },
-    /// The state machine's storage cannot be opened. When several replicas are started together, the affected one stops
-    /// with an event instead, and the others start.
+    /// The state machine's storage cannot be opened. When several replicas are started together, the affected replica
+    /// stops with an event instead, and the others start.
     #[error("cannot open the state machine of group {group}: {reason}")]
     Machine {
         /// The group.
@@ -161,7 +163,7 @@ pub enum StartError {
         /// The corrupt journal record.
         record: u64,
     },
-    /// Like [`StartError::Corrupt`], but the replica ID may be lost too, so the group cannot use this data directory
+    /// Like [`StartError::Corrupt`], but the replica ID may be lost too. So the group cannot use this data directory
     /// again.
     #[error(
         "group {group} is quarantined: journal record {record} is corrupt and the replica ID is unknown; replace the replica on another host"

@@ -29,8 +29,8 @@ pub enum HostEvent {
     HostSuspected(HostId),
     /// A suspected peer is reachable again.
     HostReachable(HostId),
-    /// A connection to or from a peer was made. Not repeated for its further connections, unless one was lost or
-    /// failed.
+    /// A connection to or from a peer was made. The event is not repeated for further connections of that peer, unless
+    /// a connection was lost or failed.
     #[non_exhaustive]
     ConnectionEstablished {
         /// The peer.
@@ -127,7 +127,7 @@ pub enum ReplicaEvent {
     Stopped,
     /// The replica was removed from its group and has stopped permanently. Its data can be removed.
     Removed {
-        /// The index of the membership change that removed it, or of a later one.
+        /// The index of the membership change that removed it, or of a later change.
         change: Index,
     },
     /// A restore or a rollback has stored this replica, and no factory manages it. Start it, as with `resume_all`.
@@ -152,8 +152,9 @@ pub enum ReplicaEvent {
         remedy: &'static str,
     },
     /// The replica stopped after an [`OriginMismatch`](Self::OriginMismatch): too few voters share its origin for a
-    /// quorum, or it is empty and the peer has data. Its data is kept. If the group has already added it and it never
-    /// had a log entry or snapshot, start it with `Join` under the same ID. Otherwise replace it under a new one.
+    /// quorum, or the replica is empty and the peer has data. The replica's data is kept. If the group has already
+    /// added the replica, and the replica never had a log entry or snapshot, start it with `Join` under the same ID.
+    /// Otherwise replace the replica under a new ID.
     OriginRejected,
     /// The replica was restarted with a bootstrap list that matches no membership it knows, and uses its stored
     /// members. Either the list is wrong, or the replica has missed a membership change.
@@ -168,7 +169,7 @@ pub enum ReplicaEvent {
         reason: String,
     },
     /// The replica was quarantined when the host opened: part of its durable state is corrupt, so it may have lost
-    /// votes or acknowledged entries. Replace it under a new ID. The event's replica ID is zero if that may be lost
+    /// votes or acknowledged entries. Replace it under a new ID. The event's replica ID is zero if the ID may be lost
     /// too.
     Corrupt {
         /// The corrupt journal record.
@@ -248,7 +249,7 @@ pub enum ReplicaEvent {
         /// The snapshot's index.
         index: Index,
     },
-    /// The state machine has recovered from a snapshot, either at its start or from the leader's.
+    /// The state machine has recovered from a snapshot, either at its start or from the leader's snapshot.
     #[non_exhaustive]
     SnapshotRecovered {
         /// The snapshot's index.
@@ -337,7 +338,8 @@ impl EventQueue {
         self.listening.load(Ordering::Relaxed)
     }
 
-    /// Queues an event if there is a listener. A fatal one waits for it, since a host can fail while it opens.
+    /// Queues an event if there is a listener. A fatal event is kept until there is a listener, since a host can fail
+    /// while it opens.
     pub fn emit(&self, event: HostEvent) {
         // Fatal events occur once and end the host's service, so they may exceed the queue's limit.
         let is_fatal =

@@ -5,7 +5,8 @@ use crate::mailbox::Waiter;
 use longboat_raft::{ControlKind, Run};
 use longboat_rsm::RequestError;
 
-/// Returns the waiter of the control entry in `run` if the state machine resolves it, and fails it otherwise.
+/// Returns the waiter of the control entry in `run` if the state machine resolves that waiter, and fails the waiter
+/// otherwise.
 #[cold]
 pub(super) fn waiter_of<'a>(run: &Run, waiter: Option<&'a Waiter>) -> Option<&'a Waiter> {
     match run.control().map(|(kind, _)| kind) {

@@ -40,7 +40,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The time limit of a state machine call, of a round's queued tasks, and of a preempted group's turn.
 const SLICE_NANOS: u64 = 2_000_000;
-/// A task of this length that ends a round preempts its group, whose backlog may consist of many such tasks.
+/// A group is preempted if one of its tasks takes this long and ends a round. The group's backlog may consist of many
+/// such tasks.
 const SLOW_TASK_NANOS: u64 = 100_000;
 
 /// The times of a round. The clock is read once per item.
@@ -67,16 +68,16 @@ impl Round {
 /// A group's state machine, locked except while a job has it.
 type Locked<'a> = Option<MutexGuard<'a, Box<dyn DynMachine>>>;
 
-/// What an item has done.
+/// The result of running one apply item.
 #[derive(Default)]
 struct Outcome {
-    /// Another item has taken its place.
+    /// Whether a follow-up item has replaced the item that ran.
     continues: bool,
     starts_job: bool,
     reads_answered: u64,
 }
 
-/// The current runner of an apply queue, or a replaced one.
+/// An apply worker: the current runner of an apply queue, or a runner that was replaced.
 pub struct ApplyWorker {
     index: usize,
     host: Arc<HostShared>,
@@ -124,7 +125,7 @@ impl ApplyWorker {
         }
     }
 
-    /// Runs the items where they are, since they are large, until all are finished or parked.
+    /// Runs the items until all are finished or parked. The items are large, so they are not moved.
     fn run_items(&self, shared: &Arc<GroupShared>, items: &mut ApplyItems, round: &mut Round) {
         let (machine, start, mut guard) = (&shared.machine, round.now, None);
         while let Some(mut item) = items.front_mut() {
@@ -181,7 +182,8 @@ impl ApplyWorker {
         }
     }
 
-    /// Runs a slice of the first item, which has reads. The queue keeps the others meanwhile, in case a lookup is long.
+    /// Runs a slice of the first item, which has reads. The queue keeps the other items meanwhile, in case a lookup is
+    /// long.
     fn read_concurrently(
         &self,
         shared: &Arc<GroupShared>,
@@ -198,7 +200,7 @@ impl ApplyWorker {
         Outcome { continues: true, starts_job: false, reads_answered }
     }
 
-    /// Answers a slice of reads. Returns the item that continues them, or else their number.
+    /// Answers a slice of reads. Returns the item that continues the reads, or their number if all are answered.
     fn read(
         &self,
         shared: &GroupShared,
@@ -217,7 +219,7 @@ impl ApplyWorker {
         (None, count)
     }
 
-    /// Runs one item, or a slice of it. What is left of it takes its place.
+    /// Runs one item, or a slice of the item. Any remaining work replaces the item.
     #[inline]
     fn run_item(
         &self,
@@ -318,7 +320,8 @@ impl ApplyWorker {
         Outcome { continues: rest.map(|rest| *item = rest).is_some(), starts_job, reads_answered }
     }
 
-    /// Whether the state machine has all that the snapshot has. One that has lost its state needs any snapshot.
+    /// Whether the state machine already has everything in the snapshot. A state machine that has lost its state needs
+    /// any snapshot.
     fn is_behind(&self, shared: &GroupShared, meta: &SnapshotMeta) -> bool {
         !shared.machine.is_lost() && meta.pos.index.0 <= shared.published.applied.load(Ordering::Acquire)
     }
@@ -362,7 +365,8 @@ impl ApplyWorker {
         }
     }
 
-    /// Gives a pin the current state. Returns whether the group must wait for the pin, because it has no views.
+    /// Gives a pin the current state. Returns whether the group must wait for the pin, because the state machine has no
+    /// views.
     #[inline(never)]
     fn capture(
         &self,
@@ -468,7 +472,8 @@ impl ApplyWorker {
             self.apply_failed(shared, &text, waiter, run);
             return None;
         }
-        // Amortises a large fixed cost, but stays below it in case it is really the cost of one command.
+        // The batch size amortises a large fixed cost per call. The size stays below that cost, which may really be the
+        // cost of one command.
         let size = &shared.machine.batch_size;
         let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS.max(size.fixed_nanos() / 4 * 3), size.entries_max());
         let resolved = (after.next().0 - run.first().0) as u32;
@@ -535,7 +540,7 @@ impl ApplyWorker {
     }
 }
 
-/// Moves an item out of its place. What it leaves there is never run.
+/// Moves an item out of its slot, and leaves a placeholder that is never run.
 fn take_item(item: &mut ApplyItem) -> ApplyItem {
     std::mem::replace(item, ApplyItem::Close)
 }
@@ -586,7 +591,7 @@ fn prepare(
     })
 }
 
-/// Keeps a stub's empty snapshot from standing for the state.
+/// Prevents the empty snapshot of a stub `save` from being taken for the real state.
 fn require_state(shared: &GroupShared, machine: &mut dyn DynMachine, prepared: Prepared) -> Result<Prepared, String> {
     guarded(|| match shared.lacking_proof(machine) {
         Some(proof) => prepared.requiring_state(machine, proof),
@@ -602,17 +607,17 @@ fn guarded<T>(call: impl FnOnce() -> Result<T, MachineError>) -> Result<T, Strin
     }
 }
 
-/// Prepares a snapshot that needs no sync, if the storage reports a durable index `among` these.
+/// Prepares a snapshot that needs no sync, if the storage reports a durable index in the range `among`.
 fn prepare_durable(machine: &dyn DynMachine, among: Range<Index>) -> Option<(Index, Prepared)> {
-    // `prepare` meets a panic again, and reports it.
+    // If this call panics, `prepare` hits the same panic and reports it.
     let durable = std::panic::catch_unwind(AssertUnwindSafe(|| machine.durable_command())).ok()?;
     let index = durable.filter(|index| among.contains(index))?;
     Some((index, Prepared::at_durable(machine, index)))
 }
 
 impl ApplyWorker {
-    /// Runs the remaining tasks of the group in which this runner was replaced, since it may stall again, then returns
-    /// the group to the successor.
+    /// Runs the remaining tasks of the group whose stall caused this runner's replacement, since the group may stall
+    /// again. Then hands the group to the new runner.
     fn finish_group(&self, shared: &Arc<GroupShared>) {
         if self.queue().end_side_lookup(self.runner) {
             return shared.resume_close();

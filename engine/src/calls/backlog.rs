@@ -19,7 +19,7 @@ pub(super) struct Backlog {
     /// The call numbers of all replies in the frames.
     numbers: BTreeSet<u64>,
     bytes: usize,
-    /// Since when the link has been too full for the first frame.
+    /// The time since which the link has been too full for the first frame.
     full_since: Option<Time>,
 }
 
@@ -47,7 +47,7 @@ impl Backlog {
         self.frames.front().map(|refused| refused.frame.clone())
     }
 
-    /// Adds a frame that was refused with `sent`. It has the replies to the calls with these numbers.
+    /// Adds a frame that was refused with `sent`. The frame holds the replies to the calls with these numbers.
     pub(super) fn push(&mut self, now: Time, frame: Bytes, numbers: Vec<u64>, sent: Sent) {
         self.bytes += frame.len();
         self.numbers.extend(&numbers);

@@ -23,7 +23,7 @@ use std::task::{Context, Wake, Waker};
 
 /// Finished tasks are pruned only once the list has at least this length.
 const PRUNE_TASKS_MIN: usize = 64;
-/// The jobs between two readings of the clock.
+/// The number of jobs that run between two readings of the clock.
 const JOBS_PER_CHECK: usize = 4;
 
 type BoxedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -71,14 +71,14 @@ pub(super) struct Executor {
     is_busy: AtomicBool,
     /// Asks the worker for a round.
     wake: Box<dyn Fn() + Send + Sync>,
-    /// `None` once it is closed.
+    /// `None` once the executor is closed.
     state: Mutex<Option<State>>,
 }
 
 #[derive(Default)]
 struct State {
     jobs: VecDeque<Job>,
-    /// The tasks that may be unfinished, and how many the last pruning left.
+    /// The tasks that may be unfinished, and the number of tasks that remained after the last pruning.
     tasks: Vec<Weak<Task>>,
     pruned: usize,
 }
@@ -120,7 +120,7 @@ impl Executor {
 
     /// Whether no job is queued or running, and no task waits for anything.
     pub(super) fn has_finished(&self) -> bool {
-        // In this order, because a job may spawn a task.
+        // Check the jobs before the tasks, because a job may spawn a task.
         let is_idle = self.is_idle();
         let tasks = self.state.lock().as_ref().map(|state| state.tasks.clone()).unwrap_or_default();
         let is_done = |task: Arc<Task>| {
@@ -153,7 +153,7 @@ impl Executor {
         jobs.into_iter().for_each(Job::cancel);
     }
 
-    /// Cancels all jobs and tasks, also later ones.
+    /// Cancels all jobs and tasks, including any that are added later.
     pub(super) fn close(&self) {
         let mut locked = self.state.lock();
         let Some(state) = locked.take() else { return };

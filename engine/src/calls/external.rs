@@ -65,7 +65,7 @@ impl LinkSet for Links {
     }
 }
 
-/// The polling thread's side of the calls over some links. Dropping it closes them, and fails their calls.
+/// The polling thread's side of the calls over some links. Dropping this value closes the links, and fails their calls.
 #[derive(Debug)]
 pub struct ExternalCalls<L: LinkSet = Links> {
     calls: Arc<Calls>,

@@ -50,7 +50,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use stripe::{Stripe, fail, send_control};
 
-/// The unsent replies that may wait for a peer, however little memory the host has.
+/// The minimum limit on a peer's unsent replies, in bytes, however little memory the host has.
 const REPLY_BYTES_MIN: usize = 256 << 20;
 /// How long a closing host gets no client calls, unless it reconnects.
 const CLOSING_NANOS: u64 = 5_000_000_000;
@@ -109,7 +109,7 @@ pub struct Calls {
 struct State {
     handlers: BTreeMap<u8, Arc<Handler>>,
     on_connect: Vec<Arc<dyn Fn(HostId) + Send + Sync>>,
-    /// By deadline and number.
+    /// The timers, ordered by deadline and then by number.
     timers: BTreeMap<(Time, u64), Arc<Completion<()>>>,
     last_timer: u64,
 }
@@ -132,7 +132,7 @@ impl Calls {
         })
     }
 
-    /// An instance that is no host, and whose poller is also its only worker.
+    /// Creates an instance that does not belong to a host. Its poller is also its only worker.
     fn for_one_thread(calls: &Weak<Self>, clock: Arc<dyn Clock>, transport: Weak<dyn Transport>) -> Self {
         let executor = || {
             let calls = Weak::clone(calls);
@@ -197,7 +197,7 @@ impl Calls {
         self.call(peer, Service::Closing, Bytes::new(), timeout)
     }
 
-    /// Whether the transport has yet to get the reply to a request of the peer.
+    /// Whether a reply to one of the peer's requests has not been handed to the transport yet.
     pub fn owes_replies(&self, peer: HostId) -> bool {
         self.stripe(peer).with_known(peer, |peer| peer.is_owed_replies()) == Some(true)
     }
@@ -212,7 +212,8 @@ impl Calls {
         self.stripe(peer).is_silent(peer)
     }
 
-    /// Pings `peer` until it answers, so that [`Calls::is_silent`] is current without calls. It wakes no poller.
+    /// Pings `peer` until it answers, so that [`Calls::is_silent`] is current without calls. This method does not wake
+    /// the poller.
     pub fn request_ping(&self, peer: HostId) {
         self.stripe(peer).request_ping(peer, self.clock().now());
     }
@@ -235,7 +236,7 @@ impl Calls {
         pending
     }
 
-    /// Sets the handler of a service, until the host closes. It runs on the poller and must not block.
+    /// Sets the handler of a service, until the host closes. The handler runs on the poller and must not block.
     pub fn serve(&self, service: Service, handler: impl Fn(Request) + Send + Sync + 'static) {
         self.serve_by_group(service, |_| None, handler);
     }
@@ -293,7 +294,8 @@ impl Calls {
         self.signalled.load(Ordering::SeqCst)
     }
 
-    /// Whether all requests of this host's clients have ended, and the poller has the replies to those of other hosts.
+    /// Whether all requests of this host's clients have ended, and the poller has the replies to the requests of other
+    /// hosts.
     pub fn have_clients_finished(&self) -> bool {
         self.workers.iter().all(|worker| worker.has_finished())
     }
@@ -440,7 +442,8 @@ impl Calls {
         None
     }
 
-    /// Calls `listener` for each later connection, until the host closes. It runs on the poller and must not block.
+    /// Calls `listener` for each later connection, until the host closes. The listener runs on the poller and must not
+    /// block.
     pub fn on_connect(&self, listener: impl Fn(HostId) + Send + Sync + 'static) {
         self.with(|state| state.on_connect.push(Arc::new(listener)));
     }
@@ -472,7 +475,7 @@ impl Calls {
         self.fire_timers(now);
         self.stripes.iter().for_each(|stripe| stripe.expire(now));
         self.poller.run(|| true);
-        // Whatever is queued from here on signals again.
+        // Work that is queued after this point wakes the poller again.
         self.signalled.store(false, Ordering::SeqCst);
         let deliver = |records| self.deliver(now, self.host, records);
         let next = self.stripes.iter().filter_map(|stripe| stripe.flush(now, transport, self.host, deliver)).min();

@@ -1,8 +1,8 @@
 //! Distinguishes a peer that has stopped answering from a peer whose handlers are slow.
 //!
-//! A paused host or a cut link breaks no connection, and hosts that share no group exchange no heartbeats. So a peer is
-//! pinged while a watched call waits for it, and on request. The peer's poller answers at once. A peer that does not
-//! answer counts as unreachable (`is_silent`) until it answers again.
+//! A paused host or a cut link breaks no connection, and hosts that share no group exchange no heartbeats. So this host
+//! pings a peer while a watched call waits for it, and on request. The peer's poller answers at once. A peer that does
+//! not answer counts as unreachable (`is_silent`) until it answers again.
 //!
 //! Time is counted in ticks, so a pause of this host counts as a single tick, however long it lasts.
 
@@ -21,7 +21,7 @@ pub(super) struct Pings {
     unanswered: u32,
     /// The peer has replied since the last tick.
     has_replied: bool,
-    /// The peer replies although it is suspected. A host does so if its replicas have stopped.
+    /// The peer replies although it is suspected. This happens when the peer's replicas have stopped.
     defies_suspicion: bool,
     is_silent: bool,
     /// A ping is due at the next tick, even if no call waits.

@@ -12,11 +12,11 @@ use longboat_raft::Time;
 
 /// The service number of a probe.
 pub(super) const PROBE_SERVICE: u8 = 8;
-/// Marks a probe's call number. The other bits are the time at which it was sent.
+/// Marks a probe's call number. The other bits are the time at which the probe was sent.
 const PROBE_BIT: u64 = 1 << 63;
 /// The shortest interval between probes to one peer.
 const INTERVAL_NANOS_MIN: u64 = 100_000_000;
-/// Lengthens that interval for long lists, so that probes use at most 80 kB/s of a link.
+/// Lengthens the interval between probes for each listed call, so that probes use at most 80 kB/s of a link.
 const INTERVAL_NANOS_PER_CALL: u64 = 100_000;
 
 /// The call number of a probe that is sent at `now`.

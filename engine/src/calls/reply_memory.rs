@@ -39,7 +39,7 @@ impl ReplyMemory {
         Self { bytes_max: Some(bytes_max), all: Usage::default() }
     }
 
-    /// Counts anew. `in_links` is the memory of the connections' own buffers.
+    /// Recomputes the total usage. `in_links` is the memory of the connections' own buffers.
     pub(super) fn recount(&mut self, in_links: usize, peers: impl Iterator<Item = Usage>) {
         if self.bytes_max.is_some() {
             self.all = Usage { unsent: in_links, expected: 0 };
@@ -59,7 +59,7 @@ impl ReplyMemory {
     pub(super) fn room(&self, peer: Usage, reply_bytes: usize) -> usize {
         let Some(bytes_max) = self.bytes_max else { return usize::MAX };
         let needed = self.all.total() + FREE_DIVISOR * (peer.total() + reply_bytes.min(NEXT_BYTES_MAX));
-        // Each further request also reduces what is free.
+        // Each further request also reduces the free memory.
         bytes_max.checked_sub(needed).map_or(0, |spare| 1 + spare / ((FREE_DIVISOR + 1) * reply_bytes.max(1)))
     }
 

@@ -41,7 +41,7 @@ pub struct Request {
     id: CallId,
     payload: Bytes,
     deadline: Time,
-    /// The kind of turn that it has had.
+    /// The kind of turn that the request was given, if any.
     turn: Option<Access>,
     outcome: Result<Bytes, CallError>,
 }
@@ -61,7 +61,7 @@ impl Request {
         self.calls.endpoint.is_some()
     }
 
-    /// The request's bytes. They share the memory of a receive buffer, so copy what is kept for long.
+    /// The request's bytes. They share the memory of a receive buffer, so copy any bytes that you keep for long.
     pub fn payload(&self) -> &Bytes {
         &self.payload
     }

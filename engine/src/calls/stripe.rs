@@ -48,7 +48,7 @@ struct State {
     resend_at: Time,
     warn_at: Time,
     memory: ReplyMemory,
-    /// The peer whose waiting requests are considered first, so that all get the memory in turn.
+    /// The peer whose waiting requests are considered first, so that the peers take turns at the reply memory.
     first_in_turn: HostId,
 }
 
@@ -284,7 +284,7 @@ impl Stripe {
         peer.refuse_turns().into_iter().for_each(decide_turn);
     }
 
-    /// Fails all calls, also later ones.
+    /// Fails all calls, including any that are made later.
     pub(super) fn close(&self) {
         let Some(mut state) = self.state.lock().take() else { return };
         for peer in state.peers.values_mut() {

@@ -25,15 +25,15 @@ const SAVED_CREDITS_MAX: usize = 256;
 /// A reply earns this size divided by its own size in credits, from 1 to `GAIN_MAX`.
 const GAIN_BYTES: usize = 256 << 10;
 const GAIN_MAX: usize = 16;
-/// How long requests wait without a large reply before credits are added. Each further time adds twice as many.
+/// How long requests wait without a large reply before credits are added. Each further wait adds twice as many credits.
 const STALL_NANOS: u64 = 50_000_000;
 const FIRST_STALL_CREDITS: usize = 4;
 /// If requests wait this long without any reply, the running requests lose the memory reserved for their replies.
 const LAPSE_NANOS: u64 = 250_000_000;
-/// The expected size of a reply is the moving average of about this many.
+/// The expected size of a reply is the moving average of about this many replies.
 const AVERAGED_REPLIES: usize = 8;
 
-/// The requests that share credits. Their replies tend to differ in size.
+/// A class of requests that share credits. The replies of different classes tend to differ in size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// Lookups.
@@ -81,7 +81,7 @@ impl Turns {
         self.begun * self.reply_bytes
     }
 
-    /// Returns whether a new request may begin at once. There is `room` for that many replies.
+    /// Returns whether a new request may begin at once. `room` is the number of further replies that fit in memory.
     pub(super) fn take(&mut self, now: Time, room: usize) -> bool {
         if std::mem::replace(&mut self.idle_at, now.plus_nanos(IDLE_NANOS)) <= now && self.waiting.is_empty() {
             (self.credits, self.stall_credits) = (FIRST_CREDITS, FIRST_STALL_CREDITS);

@@ -21,7 +21,7 @@ pub struct Transferred {
 /// The result of a membership change that has taken effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changed {
-    /// The ID of this change. A later change that is conditional on it is refused if another change intervenes.
+    /// The ID of this change. A later change that is conditional on this ID is refused if another change intervenes.
     pub change_id: Index,
     /// The resulting membership.
     pub membership: Arc<Membership>,
@@ -40,9 +40,9 @@ pub enum AdminRequest {
     Prefer(Option<ReplicaId>, Reply<()>),
     /// Report the membership, and whether all removals in it are confirmed.
     Removals(Reply<(Changed, bool)>),
-    /// Have a leader finish its membership change without waiting for heartbeat intervals, including the catch-up of
-    /// this new member. Resolves when that is done, the replica stops leading or the deadline passes, to whether it
-    /// waited.
+    /// Makes a leader finish its membership change without waiting for heartbeat intervals. This includes the catch-up
+    /// of the given new member. Resolves when the change is done, the replica stops leading or the deadline passes. The
+    /// result says whether the request had to wait.
     Settle(Option<ReplicaId>, Reply<bool>),
     /// Campaign now if there is no leader. Resolves at once.
     Elect(Reply<()>),

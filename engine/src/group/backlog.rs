@@ -13,14 +13,14 @@ const LIMIT_MAX: usize = 1 << 30;
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     finished: AtomicU32,
-    /// There is room once `finished` has passed this.
+    /// New requests are admitted once `finished` exceeds this value.
     full_through: AtomicU32,
     is_limited: AtomicBool,
     has_refused: AtomicBool,
 }
 
 impl Backlog {
-    /// Whether a client may add these requests. Any room admits a whole batch.
+    /// Whether a client may add these requests. If there is room for one request, the whole batch is admitted.
     pub(crate) fn admit(&self, requests: usize) -> bool {
         if !self.is_limited.load(Relaxed) {
             return true;

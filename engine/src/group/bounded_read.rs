@@ -1,8 +1,8 @@
 //! Reads with a staleness bound.
 //!
-//! A *barrier* is a read index request. Once it has completed, the replica has applied every proposal that completed
-//! before it began. So a read needs no other host while the last completed barrier began within its bound. Only bounded
-//! reads start barriers and collect them, so other requests pay nothing.
+//! A *barrier* is a read index request. Once a barrier has completed, the replica has applied every proposal that
+//! completed before the barrier began. So a read needs no other host while the last completed barrier began within its
+//! bound. Only bounded reads start barriers and collect them, so other requests pay nothing.
 //!
 //! Invariant: a barrier's time is read before it is requested, on this host's clock, and is compared with no other
 //! clock.
@@ -22,9 +22,9 @@ use std::time::Duration;
 /// A replica's barriers, each with the time at which it began.
 #[derive(Default)]
 pub(super) struct Barriers {
-    /// The last that has completed, and its index.
+    /// The start time and the index of the last completed barrier.
     completed: Option<(Time, Index)>,
-    /// The one that was started after it. It has no result yet while it is being enqueued.
+    /// The barrier that was started after the last completed barrier. Its result is `None` while it is being enqueued.
     open: Option<(Time, Option<Pending<Index>>)>,
 }
 
@@ -33,7 +33,7 @@ impl Barriers {
         self.completed.is_none() && self.open.is_none()
     }
 
-    /// The index of the last completed barrier, if that began less than `bound_nanos` before `now`.
+    /// The index of the last completed barrier, if the barrier began less than `bound_nanos` before `now`.
     fn within(&mut self, now: Time, bound_nanos: u64) -> Option<Index> {
         if let Some((began, Some(pending))) = &mut self.open
             && let Poll::Ready(outcome) = Pin::new(pending).poll(&mut Context::from_waker(Waker::noop()))
@@ -69,8 +69,8 @@ impl GroupShared {
         }
     }
 
-    /// Returns the index of a barrier within the bound. Starts the next one after half of it, so that steady reads
-    /// never wait.
+    /// Returns the index of a barrier within the bound. Starts the next barrier after half of the bound, so that steady
+    /// reads never wait.
     fn barrier_within(&self, bound_nanos: u64, deadline: Time) -> Option<Index> {
         let now = self.host.clock.now();
         let mut cold = self.cold.lock();

@@ -288,7 +288,7 @@ impl GroupShared {
         Ok(Some(batch))
     }
 
-    /// The application's limit does not bind the catalog, without which no group could begin.
+    /// The application's payload limit does not apply to the catalog, because no group could begin without the catalog.
     #[inline]
     pub(super) fn payload_limit(&self) -> usize {
         let limit = self.host.config.payload_bytes_max;

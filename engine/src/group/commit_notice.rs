@@ -10,7 +10,7 @@ use longboat_rsm::{AnyCompletion, Completion, Pending, RequestError};
 use std::any::Any;
 use std::sync::Arc;
 
-/// Stands in for a chunk's completion, and downcasts to it.
+/// Wraps a chunk's completion, and downcasts to the wrapped completion.
 #[derive(Debug)]
 struct WithCommits {
     results: Arc<dyn AnyCompletion>,

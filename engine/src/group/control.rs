@@ -1,7 +1,7 @@
 //! Proposes control entries.
 //!
-//! A kind of a new feature level needs `HostShared::require_level` first. Every host that then receives the entry has
-//! that level too, because it finalizes before it reads a frame from a finalized peer.
+//! Call `HostShared::require_level` before proposing a kind of entry that a new feature level introduces. Every host
+//! that then receives the entry has that level too, because it finalizes before it reads a frame from a finalized peer.
 
 use crate::group::GroupShared;
 use longboat_raft::{ControlKind, Time};

@@ -1,6 +1,6 @@
 //! Shares a replica's cursor table, lineage and descriptor with other threads.
 //!
-//! Invariant: all are published before the applied index, so a reader that has seen an index sees its changes.
+//! Invariant: all three are published before the applied index, so a reader that has seen an index sees its changes.
 
 use crate::group::GroupShared;
 use bytes::Bytes;
@@ -19,8 +19,8 @@ pub(super) struct Tables {
     descriptor: Option<Arc<RangeDescriptor>>,
 }
 
-/// What each command needs to know of the published descriptor, without the lock of the tables. It changes under that
-/// lock.
+/// The parts of the published descriptor that each command needs, readable without locking the tables. The stamp
+/// changes only under that lock.
 pub(super) struct DescriptorStamp(AtomicU64);
 
 impl DescriptorStamp {
@@ -31,7 +31,7 @@ impl DescriptorStamp {
         Self(AtomicU64::new(descriptor.map_or(0, Self::of)))
     }
 
-    /// The generation, above the two flags.
+    /// Packs the descriptor's generation into the bits above the two flags.
     fn of(descriptor: &RangeDescriptor) -> u64 {
         let retired = if descriptor.state == RangeState::Retired { Self::RETIRED } else { 0 };
         descriptor.generation << 2 | retired | Self::EXISTS
@@ -47,7 +47,7 @@ impl DescriptorStamp {
 }
 
 impl Tables {
-    /// Returns `None` if the group has none of them.
+    /// Returns `None` if the group has no cursors, lineage or descriptor.
     pub(super) fn of(machine: &dyn DynMachine) -> Option<Self> {
         let descriptor = machine.range_descriptor().cloned().map(Arc::new);
         Some(Self { cursors: machine.cursors(), lineage: machine.lineage(), descriptor })
@@ -76,7 +76,7 @@ impl GroupShared {
         descriptor.filter(|_| !self.machine.is_lost())
     }
 
-    /// Whether that descriptor is [`RangeState::Retired`].
+    /// Whether the published descriptor is [`RangeState::Retired`].
     pub fn has_retired(&self) -> bool {
         self.descriptor_stamp.get() & DescriptorStamp::RETIRED != 0 && !self.machine.is_lost()
     }

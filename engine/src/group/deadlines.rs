@@ -20,7 +20,7 @@ pub struct Deadlines {
     list: SmallVec<Deadline, 2>,
 }
 
-/// The deadline of the slots from `first_slot` up to the next deadline's.
+/// The deadline of the slots from `first_slot` up to the first slot of the next deadline.
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
     first_slot: u32,
@@ -86,7 +86,7 @@ impl Deadlines {
         }
     }
 
-    /// Fails the slots whose deadline has passed, of `count` in all, once.
+    /// Fails each slot whose deadline has passed, at most once. `count` is the total number of slots.
     pub fn expire(&mut self, now: Time, count: u32, results: &dyn AnyCompletion, error: &RequestError) {
         self.expire_within(now, 0..count, results, error);
     }

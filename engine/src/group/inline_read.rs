@@ -27,7 +27,7 @@ impl GroupShared {
             let (completion, slots) = self.enqueue_reads::<S>(std::iter::once(query), times)?;
             return Ok(Pending::new(completion, slots.start));
         };
-        // After the lock, since an apply may have failed under it.
+        // Checked after taking the lock, since an apply may have failed while it held the lock.
         self.check_open()?;
         longboat_raft::sometimes!("inline-read");
         let mut reads = Reads::<S>::measured(self.measured(Operation::Read, times));

@@ -93,7 +93,7 @@ pub enum LogHold {
     NotAutomatic,
     /// A follower of a range is absent or behind, and the entries that it lacks are smaller than the range.
     Follower {
-        /// The last entry that it is known to have.
+        /// The last entry that the follower is known to have.
         index: Index,
     },
 }

@@ -17,15 +17,15 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-/// The most of a state machine that is prefetched.
+/// The most bytes of a state machine that are prefetched.
 const PREFETCH_BYTES_MAX: usize = 1024;
 
 /// A replica's state machine and its availability.
 pub struct MachineHandle {
     /// Locked once per batch by the apply worker, and by stale reads if there are no `lookups`.
     machine: SharedMachine,
-    /// Answers reads without the lock, for the kinds of state machine that can. The state machine owns it, so that a
-    /// replica's handle keeps no view alive.
+    /// Answers reads without the lock, for the kinds of state machine that can. The state machine owns this object, so
+    /// that a replica's handle keeps no view alive.
     lookups: Option<Weak<dyn Lookups>>,
     /// Where the state machine was allocated, for prefetching without its lock.
     address: usize,
@@ -88,7 +88,7 @@ impl MachineHandle {
         &self.machine
     }
 
-    /// Whether the state is lost: no snapshot could be recovered, and the leader's has not arrived yet.
+    /// Whether the state is lost: no snapshot could be recovered, and the leader's snapshot has not arrived yet.
     pub fn is_lost(&self) -> bool {
         self.lost.load(Ordering::SeqCst)
     }
@@ -97,7 +97,8 @@ impl MachineHandle {
         self.lost.store(lost, Ordering::SeqCst);
     }
 
-    /// Whether it has storage open, which the next incarnation of the replica must not open as well.
+    /// Whether the state machine has storage open. The next start of the replica must not open that storage at the same
+    /// time.
     pub(crate) fn holds_storage(&self) -> bool {
         self.kind == MachineKind::OnDisk && !self.released.load(Ordering::SeqCst)
     }
@@ -159,15 +160,15 @@ impl GroupShared {
         })?
     }
 
-    /// Calls `lookup` if the reads need the state machine and it has its state through `needed`. A lookup changes no
-    /// replicated state, so a panic fails only its reads.
+    /// Calls `lookup` if the reads need the state machine and the state machine has applied the log through `needed`. A
+    /// lookup changes no replicated state, so a panic fails only its reads.
     fn guarded<T>(
         &self,
         needed: Index,
         mut reads: Box<dyn AnyReads>,
         lookup: impl FnOnce(Box<dyn AnyReads>) -> T,
     ) -> Option<T> {
-        // A view is published before its index, so the one that `lookup` finds is at least as new.
+        // A view is published before its index, so the view that `lookup` finds is at least as new.
         let applied = self.published.applied();
         if applied < needed {
             reads.fail(&RequestError::NotApplied { asked: needed, applied });

@@ -1,8 +1,8 @@
 //! Closes a stopped replica's state machine, exactly once and after its last use.
 //!
 //! Most calls hold the state machine's lock, and are refused once the replica is closed. Pool jobs and lookups on a
-//! view do not, so they are counted. A close that is requested while the count is above zero is left to the last of
-//! them, so that no worker waits.
+//! view do not, so they are counted. A close that is requested while the count is above zero is left to the last
+//! counted use, so that no worker waits.
 
 use crate::events::ReplicaEvent;
 use crate::group::GroupShared;
@@ -19,7 +19,7 @@ const REQUESTED: u32 = 1 << 31;
 const STARTED: u32 = 1 << 30;
 const FINISHED: u32 = 1 << 29;
 
-/// The number of uses that hold no lock, below the flags that track the close.
+/// Counts the uses of the state machine that hold no lock. The bits above the count are flags that track the close.
 #[derive(Debug, Default)]
 pub(crate) struct MachineUsers(AtomicU32);
 
@@ -86,15 +86,15 @@ impl GroupShared {
         }
     }
 
-    /// Makes a close that [`GroupShared::try_close_machine`] had to skip because of a stalled call.
+    /// Performs a close that [`GroupShared::try_close_machine`] had to skip because of a stalled call.
     pub(crate) fn resume_close(&self) {
         if self.machine_users.0.load(SeqCst) == REQUESTED {
             self.close_machine();
         }
     }
 
-    /// Returns false if the state machine is in use or another call has closed it. An on-disk one is also dropped, so
-    /// that its storage can be reopened.
+    /// Returns false if the state machine is in use or another call has closed it. An on-disk state machine is also
+    /// dropped, so that its storage can be reopened.
     fn close_locked(&self, mut locked: MutexGuard<'_, Box<dyn DynMachine>>) -> bool {
         if self.machine_users.0.compare_exchange(REQUESTED, REQUESTED | STARTED, SeqCst, SeqCst).is_err() {
             return false;
@@ -124,7 +124,7 @@ impl GroupShared {
         self.machine_users.0.load(SeqCst) & FINISHED != 0
     }
 
-    /// The result of the close, once that has returned.
+    /// The result of the close, once the close has returned.
     pub(crate) fn close_result(&self) -> Result<(), RequestError> {
         let reason = self.cold.lock().as_ref().and_then(|cold| cold.close_error.clone());
         reason.map_or(Ok(()), |reason| Err(RequestError::MachineCloseFailed { replica: self.replica, reason }))

@@ -1,7 +1,7 @@
 //! Linearizable membership reads.
 //!
 //! A change takes effect, and is published, when its committed entry is handed to apply. So once the read index is
-//! applied, the published membership has every change through that index, and no uncommitted one.
+//! applied, the published membership has every change through that index, and no uncommitted change.
 
 use crate::group::GroupShared;
 use crate::group::queue::{Deadlines, ReadChunk};

@@ -61,7 +61,7 @@ pub mod reason {
     pub const COMPACT: u32 = 16;
     /// A send permit is free, and the group is next in the queue.
     pub const MAY_SEND: u32 = 32;
-    /// A check was applied.
+    /// A consistency check was applied.
     pub const CHECKED: u32 = 64;
     /// The state machine has applied enough for more entries to be fetched.
     pub const APPLIED: u32 = 128;
@@ -105,7 +105,7 @@ pub struct GroupShared {
     sessions_max: u32,
     cold: Mutex<Option<Box<ColdShared>>>,
     descriptor_stamp: cursors::DescriptorStamp,
-    /// How its snapshots are compressed.
+    /// How the replica's snapshots are compressed.
     pub(crate) compression: Compression,
     /// How the commands that are proposed here are compressed.
     entry_compression: Compression,
@@ -119,11 +119,12 @@ pub struct GroupShared {
 struct ColdShared {
     /// The fallback snapshots for the first recovery, newest first.
     fallbacks: Vec<Index>,
-    /// The stop flags of queued and running saves and recoveries. Those of finished ones no longer upgrade.
+    /// The stop flags of queued and running saves and recoveries. The weak reference of a finished job no longer
+    /// upgrades.
     saves: Vec<Weak<AtomicBool>>,
     recoveries: Vec<Weak<AtomicBool>>,
     pins: Vec<Weak<pin::StatePin>>,
-    /// The last checks, and the hash of the state at each if it has one.
+    /// The indexes of the latest consistency checks, each with the state hash if there is one.
     checks: Vec<(Index, Option<u64>)>,
     /// Why closing the state machine failed.
     close_error: Option<String>,
@@ -158,7 +159,7 @@ pub struct GroupParts {
     pub witness: bool,
     /// The maximum number of client sessions.
     pub sessions_max: u32,
-    /// How its snapshots are compressed.
+    /// How the replica's snapshots are compressed.
     pub compression: Compression,
     /// How the commands that are proposed here are compressed.
     pub entry_compression: Compression,
@@ -184,7 +185,7 @@ impl GroupShared {
         self.history.store(history.0, Ordering::Release);
     }
 
-    /// The index of its apply worker.
+    /// The index of the group's apply worker.
     pub fn apply_worker(&self) -> usize {
         self.apply_worker as usize
     }
@@ -235,7 +236,8 @@ impl GroupShared {
         })
     }
 
-    /// Sets a reason; on the first one the group goes on its worker's ready list and the worker is woken if it sleeps.
+    /// Sets a reason why the group is ready. The first reason puts the group on its worker's ready list, and wakes the
+    /// worker if it sleeps.
     pub fn ready(&self, reason: u32) {
         self.enlist(self.flags.set(reason));
     }
@@ -255,17 +257,17 @@ impl GroupShared {
         self.is_placed_by_load.load(Ordering::Relaxed)
     }
 
-    /// The index of its step worker.
+    /// The index of the group's step worker.
     pub fn worker(&self) -> usize {
         self.flags.worker()
     }
 
-    /// Sends a command to its step worker.
+    /// Sends a command to the group's step worker.
     pub(crate) fn command(&self, command: Command) {
         self.host.command(self.worker(), command);
     }
 
-    /// Tells its apply worker that a job is done with the state machine.
+    /// Tells the group's apply worker that a job is done with the state machine.
     pub(crate) fn job_done(self: &Arc<Self>, job: MachineJob) {
         self.host.mailboxes.apply(self.apply_worker()).job_done(Arc::clone(self), job);
     }
@@ -383,7 +385,7 @@ impl GroupShared {
         self.stopping.load(Ordering::SeqCst)
     }
 
-    /// Counts an admin request that is about to be queued, unless `queued_max` are.
+    /// Counts an admin request that is about to be queued, unless `queued_max` requests are queued already.
     pub(crate) fn admit_admin_request(&self, queued_max: u32) -> bool {
         let admits = self.admin_waiting.fetch_add(1, Ordering::Relaxed) < queued_max;
         if !admits {
@@ -402,8 +404,8 @@ impl GroupShared {
         self.is_asked_to_stop() || self.is_closed()
     }
 
-    /// Whether no request is queued or in flight. If one seems to be in flight, has the step worker count again: the
-    /// apply worker completes requests without waking it.
+    /// Whether no request is queued or in flight. If a request seems to be in flight, asks the step worker to recount,
+    /// because the apply worker completes requests without waking the step worker.
     pub fn poll_drained(&self) -> bool {
         let queued = self.has_queued() || self.admin_waiting.load(Ordering::SeqCst) > 0;
         // Read last: workers count a request as in flight before they dequeue it.

@@ -35,7 +35,7 @@ pub struct StatePin {
 struct State {
     stage: Stage,
     is_unchanged: bool,
-    /// Whether a disk that runs short ends the pin.
+    /// Whether the pin is released when the disk runs short of space.
     keeps_space: bool,
     /// The export that waits for the capture.
     order: Option<ExportOrder>,
@@ -44,7 +44,7 @@ struct State {
 
 enum Stage {
     Watching,
-    /// The next change is preceded by a capture.
+    /// The state will be captured before the next change.
     Kept,
     /// The apply worker is about to capture the state.
     Capturing,
@@ -77,7 +77,7 @@ impl StatePin {
         self.history
     }
 
-    /// Whether the pin belongs to this incarnation of a replica.
+    /// Whether the pin belongs to this start of the replica.
     pub fn is_of(&self, replica: &GroupShared) -> bool {
         std::ptr::eq(self.replica.as_ptr(), replica)
     }
@@ -218,7 +218,7 @@ impl StatePin {
         if !matches!(state.stage, Stage::Capturing) {
             return false;
         }
-        // A host that is short of space already must still be able to give a backup.
+        // A host that is short of space already must still be able to take a backup.
         state.keeps_space = self.kind == MachineKind::OnDisk && !is_disk_short;
         if let Some(order) = state.order.take() {
             state.stage = Stage::Exported;

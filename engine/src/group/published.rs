@@ -32,7 +32,7 @@ pub struct Published {
     pub(crate) under_way: AtomicU64,
     /// The replica cannot continue without a leader's snapshot.
     pub(crate) needs_snapshot: AtomicBool,
-    /// A member has another origin, and no leader has confirmed this replica's yet.
+    /// A member has another origin, and no leader has confirmed this replica's origin yet.
     pub(crate) origin_disputed: AtomicBool,
     /// The replica is removed, and runs only until its proposals have their results.
     pub(crate) awaits_last_results: AtomicBool,
@@ -54,7 +54,7 @@ impl Published {
         Term(self.term.load(Ordering::Acquire))
     }
 
-    /// Has the replica keep the log after `index` for the followers that still need it, while its disk has room.
+    /// Asks the replica to keep the log after `index` for the followers that still need it, while its disk has room.
     pub fn prefer_log_after(&self, index: Index) {
         self.cheap_log_first.store(index.next().0, Ordering::Relaxed);
     }
@@ -80,7 +80,7 @@ impl Published {
         }
     }
 
-    /// Called only by the step worker. Returns whether the leader is news.
+    /// Called only by the step worker. Returns whether the leader was not known before.
     pub(crate) fn set_leader(&self, term: Term, leader: Option<ReplicaId>) -> bool {
         if self.term.load(Ordering::Relaxed) != term.0 {
             // A reader that sees the same term before and after reading the leader has that term's leader.
@@ -148,7 +148,8 @@ impl Published {
         self.reads.fetch_add(reads, Ordering::Relaxed);
     }
 
-    /// Records a commit index of the group. The first one since the replica started is its catch-up target.
+    /// Records a commit index of the group. The first index recorded since the replica started is the replica's
+    /// catch-up target.
     pub fn learn_commit(&self, commit: Index) {
         let _ = self.catch_up_to.compare_exchange(0, commit.0, Ordering::AcqRel, Ordering::Acquire);
     }
@@ -173,7 +174,7 @@ impl Published {
         self.needs_snapshot.load(Ordering::Relaxed)
     }
 
-    /// Whether a member has another origin, and no leader has confirmed this replica's yet.
+    /// Whether a member has another origin, and no leader has confirmed this replica's origin yet.
     pub fn is_origin_disputed(&self) -> bool {
         self.origin_disputed.load(Ordering::Acquire)
     }

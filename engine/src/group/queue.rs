@@ -26,9 +26,9 @@ pub struct Chunk {
     pub deadlines: Deadlines,
     /// The options shared by all proposals in the chunk.
     pub options: ProposeOptions,
-    /// No entry may be added, because it holds deletions or its result type differs from that of commands.
+    /// No entry may be added, because the chunk holds deletions or its result type differs from that of commands.
     pub closed: bool,
-    /// Whether it holds deletions, which may use the upper half of the disk reserve.
+    /// Whether the chunk holds deletions, which may use the upper half of the disk reserve.
     pub deletes: bool,
     /// Whether `completion` has slots for commit notices.
     pub notifies: bool,
@@ -63,8 +63,8 @@ impl Chunk {
 
     /// Fails the expired entries. Returns false if none is left.
     ///
-    /// While any remain, the whole chunk may still be proposed, so the expired ones must be reported as possibly
-    /// applied.
+    /// While any entry remains, the whole chunk may still be proposed, so the expired entries must be reported as
+    /// possibly applied.
     pub fn expire(&mut self, now: Time, error: &RequestError) -> bool {
         if self.deadlines.earliest() <= now {
             let error = match error {
@@ -80,7 +80,7 @@ impl Chunk {
 
     /// Resolves every entry with an error.
     pub fn fail(&self, error: &RequestError) {
-        // `Removed` allows for a proposal in the log, and no entry of a chunk is.
+        // `Removed` means that a proposal may be in the log, but no entry of a chunk is in the log.
         let error = if *error == RequestError::Removed { &RequestError::Dropped } else { error };
         self.completion.fail(0, self.builder.count() as u32, error);
     }

@@ -107,7 +107,7 @@ pub struct SnapshotRequest {
     stop: Arc<AtomicBool>,
     pub(crate) permit: Option<SavePermit>,
     pub(crate) turn: Option<SaveTurn>,
-    /// A member waits for it.
+    /// Whether a member of the group waits for this snapshot.
     pub(crate) is_urgent: bool,
     /// The read index that an export must cover, or zero.
     pub(crate) barrier: Index,
@@ -177,12 +177,12 @@ impl SnapshotRequest {
         self.is_urgent || self.is_from_client()
     }
 
-    /// Set once it is aborted.
+    /// The flag that is set once the request is aborted.
     pub fn stop(&self) -> &Arc<AtomicBool> {
         &self.stop
     }
 
-    /// Whether it was aborted.
+    /// Whether the request was aborted.
     pub fn is_aborted(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
@@ -234,7 +234,7 @@ pub struct SaveTask {
     pub earliest: Index,
     /// Whether the save must fail if the state machine's `save` may be a stub.
     pub needs_state: bool,
-    /// How it asks an on-disk state machine to sync.
+    /// How the save asks an on-disk state machine to sync.
     pub sync: SyncKind,
     /// The request.
     pub request: SnapshotRequest,
@@ -277,9 +277,9 @@ pub struct SaveOutcome {
     pub index: Index,
     /// The previous request's index.
     pub previous: Index,
-    /// How it has asked for the sync.
+    /// How the save asked the state machine to sync.
     pub sync: SyncKind,
-    /// The outcome of that sync, if it has outlasted the save.
+    /// The pending outcome of the state machine's sync, if the sync has outlasted the save.
     pub unsynced: Option<Pending<()>>,
     /// The request.
     pub request: SnapshotRequest,

@@ -1,4 +1,4 @@
-//! The status of replicas that no step worker answers for: stopped, failed and quarantined ones, and those not loaded.
+//! The status of replicas that no step worker reports on: replicas that are stopped, failed, quarantined or not loaded.
 
 use crate::group::GroupShared;
 use crate::status::problem::{Diagnosis, Problem};
@@ -11,7 +11,7 @@ use longboat_rsm::RequestError;
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) status: ReplicaStatus,
-    /// The error of requests to it.
+    /// The error that requests to the replica get.
     pub(crate) error: RequestError,
 }
 
@@ -106,8 +106,8 @@ impl ReplicaStatus {
         Self::new(summary, state.start.index, state.last.index, snapshot).with(corrupt)
     }
 
-    /// Puts the host's failure, if any, before the replica's own problem. That may be only a symptom, and its remedy
-    /// needs a working host.
+    /// Puts the host's failure, if any, before the replica's own problem. The replica's problem may be only a symptom,
+    /// and its remedy needs a working host.
     pub(crate) fn with_host_failure(mut self, reason: Option<String>) -> Self {
         if let Some(reason) = reason {
             self.summary.problem = Some(Problem::HostFailed);
@@ -116,7 +116,7 @@ impl ReplicaStatus {
         self
     }
 
-    /// Makes `diagnosis` the only one.
+    /// Replaces all diagnoses with `diagnosis`.
     fn with(mut self, diagnosis: Option<Diagnosis>) -> Self {
         self.summary.problem = diagnosis.as_ref().map(|diagnosis| diagnosis.problem);
         self.diagnoses = diagnosis.into_iter().collect();

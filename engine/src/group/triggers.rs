@@ -58,7 +58,7 @@ impl GroupShared {
         self.postpone_default_snapshot();
     }
 
-    /// Weighs the log anew, because a snapshot covers what was applied so far.
+    /// Resets the weight of the unsaved log, because a snapshot covers everything applied so far.
     pub(crate) fn postpone_default_snapshot(&self) {
         self.triggers.unsaved_bytes.store(0, Ordering::Relaxed);
     }
@@ -113,7 +113,7 @@ impl GroupShared {
         before % step + weight >= step && before + weight >= self.unsaved_bytes_max()
     }
 
-    /// Has the replica notified once `index` is applied. Returns whether it is applied already.
+    /// Arranges for the replica to be notified once `index` is applied. Returns whether `index` is applied already.
     pub(crate) fn notify_when_applied(&self, index: Index) -> bool {
         // Store, then load: `publish_applied` does the reverse, so one of the two sees the other.
         self.triggers.notify_at.store(index.0, Ordering::SeqCst);

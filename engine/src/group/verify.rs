@@ -46,8 +46,8 @@ pub enum NotCompared {
     Behind(Index),
     /// The member's state machine does not provide a hash.
     NoHash,
-    /// The member has no hash for the index: it skipped it by installing a snapshot, restarted with storage that was
-    /// already past it, or was asked too late.
+    /// The member has no hash for the index: the member skipped the index by installing a snapshot, restarted with
+    /// storage that was already past the index, or was asked too late.
     Skipped,
     /// The member is a witness, and has no state.
     Witness,

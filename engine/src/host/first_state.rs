@@ -9,8 +9,8 @@ use longboat_raft::{
     RunBuilder, Term, stable_hash,
 };
 
-/// The position of a group's first command. It is not committed yet, but every replica that can lead has it: the
-/// fingerprint covers it, and a member that joins instead starts from a snapshot.
+/// The position of a group's first command. The command is not committed yet, but every replica that can lead has it.
+/// The fingerprint covers the command, and a member that joins instead starts from a snapshot.
 const FIRST_COMMAND: LogPos = LogPos::new(Term(1), Index(1));
 
 /// The fingerprint of a group that begins with these members, and with this command if any.

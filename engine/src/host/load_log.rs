@@ -7,8 +7,8 @@ use longboat_raft::{GroupId, Index, Run, sometimes};
 /// Bytes per read.
 pub(super) const READ_BYTES: usize = 4 << 20;
 
-/// Reads all entries that the state machine may need. If they exceed `bytes_max` or one is corrupt, reads only the
-/// uncommitted ones: the core fetches the rest incrementally, and finds any corruption then.
+/// Reads all entries that the state machine may need. If the entries exceed `bytes_max` or an entry is corrupt, reads
+/// only the uncommitted entries. The core fetches the rest incrementally, and finds any corruption then.
 pub(crate) fn read_log(
     reader: &dyn LogReader,
     state: &GroupState,

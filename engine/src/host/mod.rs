@@ -81,7 +81,7 @@ pub struct Notifiers {
     pub step: Vec<Arc<Notifier>>,
     /// The notifier of each apply worker.
     pub apply: Vec<Arc<Notifier>>,
-    /// The log writer's.
+    /// The log writer's notifier.
     pub writer: Arc<Notifier>,
 }
 

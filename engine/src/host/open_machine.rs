@@ -13,9 +13,9 @@ use std::panic::AssertUnwindSafe;
 /// What a new replica expects of its storage.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NewStorage {
-    /// Nothing is in it, because the group is new.
+    /// The storage is empty, because the group is new.
     Empty,
-    /// A snapshot replaces whatever is in it.
+    /// A snapshot replaces whatever is in the storage.
     Replaced,
     /// The storage has the state that an in-place split has left there.
     Seeded,
@@ -24,7 +24,7 @@ pub(crate) enum NewStorage {
 /// A state machine after the attempt to open its storage.
 pub(crate) struct Opened {
     pub(crate) machine: Box<dyn DynMachine>,
-    /// The last command in its storage.
+    /// The index of the last command in the state machine's storage.
     pub(crate) has: Index,
     /// The error, if any. A failed state machine must not be called.
     pub(crate) failed: Option<String>,
@@ -112,9 +112,9 @@ impl StartPoint {
         Self { former: !opened.has.is_zero(), ..Self::default() }
     }
 
-    /// An in-memory state machine starts from the newest snapshot. An on-disk one continues from its storage if that
-    /// covers the snapshot, or else from the snapshot if that holds the full state. Otherwise it needs a leader's
-    /// snapshot: its storage is lost and the log is compacted.
+    /// An in-memory state machine starts from the newest snapshot. An on-disk state machine continues from its storage
+    /// if the storage covers the snapshot, or else from the snapshot if the snapshot holds the full state. Otherwise
+    /// the storage is lost and the log is compacted, so the replica needs a leader's snapshot.
     pub(crate) fn find(
         opened: &mut Opened,
         store: &SnapshotStore,
@@ -143,8 +143,8 @@ impl StartPoint {
             let sessions = if reader.header().session_bytes > 0 { reader.sessions()? } else { Vec::new() };
             Ok((reader.header().clone(), sessions))
         });
-        // Cursors are only in the file. Without it, storage with a later entry covers the snapshot if the file was too
-        // small to hold any.
+        // Cursors are stored only in the snapshot file. If that file is unreadable, storage with a later entry covers
+        // the snapshot only if the file was too small to hold cursors.
         let is_empty = newest.is_some_and(|record| record.bytes <= empty_file_bytes(&meta));
         if let Err(error) = &read
             && !error.is_unusable()
@@ -164,7 +164,7 @@ impl StartPoint {
                 (index, true, None)
             }
             Ok((header, sessions)) => (header.last_command, header.content == Content::Full, Some(&sessions[..])),
-            // A replica that has nobody to ask keeps its state rather than its cursors.
+            // A replica with no peer to ask for a snapshot keeps its state, and gives up its cursors.
             Err(_) => (index, false, (is_empty || is_alone).then_some(&[][..])),
         };
         if let Some(sessions) = sessions.filter(|_| machine >= needed && !former) {

@@ -89,7 +89,8 @@ impl Sink {
         }
     }
 
-    /// Whether a frame has a message for each step worker. That worker also answers those for unknown groups.
+    /// For each step worker, whether the frame has a message for that worker. A worker also answers the messages for
+    /// unknown groups.
     fn concerned(&self, frame: &Bytes) -> Vec<bool> {
         let workers = self.touched.len();
         let mut concerned = vec![false; workers];

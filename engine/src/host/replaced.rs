@@ -50,7 +50,7 @@ impl Starter {
         Ok(())
     }
 
-    /// The group's factory, unless a replica may rely on what that has stored.
+    /// The group's factory, unless a replica may rely on what the factory has stored.
     fn idle_factory(&self, group: GroupId) -> Result<Option<String>, SnapshotError> {
         let (factories, store) = (&self.host.factories, self.snapshots.store());
         let (None, stored) = self.host.registry.find(group) else { return Ok(None) };

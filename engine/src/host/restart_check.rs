@@ -1,6 +1,6 @@
-//! Compares the members passed to the restart of a stored replica with those that it knows.
+//! Compares the members passed to the restart of a stored replica with the members that the replica knows.
 //!
-//! The list never takes effect, but a wrong one shows that other hosts may be creating a second group under this ID.
+//! The list never takes effect, but a wrong list shows that other hosts may be creating a second group under this ID.
 //! Invariant: the initial and the current members are accepted, even if this replica has missed changes.
 
 use crate::error::StartError;

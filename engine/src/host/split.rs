@@ -3,13 +3,14 @@
 //!
 //! A split *in place* has the reverse order: the state machine creates the child's state and drops it from its own in
 //! one write, which is synced before the child's first record. The parent applies nothing more until that record is
-//! durable. So storage whose last command is the split may lack it, and any other storage does not.
+//! durable. So storage whose last command is the split may lack the child's record. With any other storage, the record
+//! exists.
 //!
 //! The journal is not atomic across groups, so every step is idempotent, and a restart repeats them all.
 //!
 //! Invariants:
 //! - The part is dropped only in place, once the child's records are durable, or if this host must not have the child.
-//! - A child that has a snapshot is never overwritten, and a blank one keeps its term and vote.
+//! - A child that has a snapshot is never overwritten, and a blank child keeps its term and vote.
 //! - A failure, or a local child of another origin, stops the parent replica before the drop.
 
 mod abandon;
@@ -195,8 +196,8 @@ impl Seeder {
         }
     }
 
-    /// Infers the outcome of a split that the parent's storage has passed. The child was durable before that, if the
-    /// split was accepted and is not the storage's last command.
+    /// Infers the outcome of a split that the parent's storage has passed. The child was durable before the storage
+    /// passed the split, if the split was accepted and is not the storage's last command.
     fn replay(&mut self) -> Result<Next, String> {
         let last_command = self.with_machine(|machine| Ok(machine.storage().map(|storage| storage.last_command)))?;
         let may_be_unfinished = last_command == Some(self.split.index()) && self.names_this_store();
@@ -212,8 +213,8 @@ impl Seeder {
         Ok(self.applied(SplitOutcome::Stored(accepted)))
     }
 
-    /// Whether the child's member with this replica's ID is on this store. A store that has replaced that one could
-    /// contradict its votes.
+    /// Whether the child's member with this replica's ID is on this store. A store that has replaced the member's
+    /// original store could contradict the member's votes.
     fn names_this_store(&self) -> bool {
         let host = &self.starter.host;
         self.task.begin.members.hosts.get(&self.parent().replica).is_some_and(|member| {
@@ -372,7 +373,7 @@ impl Seeder {
             // The parent's writes wait for this file, so it is not throttled.
             store: io.store().clone().with_write_limit(0),
             export_to: None,
-            // Unlike a save's, this flag is set only when the replica stops.
+            // Unlike a save's stop flag, this flag is set only when the replica stops.
             stop: parent.new_recovery(),
             on_done: Box::new(on_done),
         });
@@ -417,7 +418,8 @@ impl Drop for Seeder {
             self.fail("its job was interrupted");
         }
         let parent = self.parent();
-        // First, since a restarted parent writes the same files. A closing host leaves them to its next start.
+        // Delete the files first, since a restarted parent writes the same files. A closing host leaves the files to
+        // its next start.
         if self.has_files && !self.starter.host.lifecycle.is_closing() {
             self.starter.snapshots.remove_unstarted(self.split.child(), parent.replica);
         }

@@ -37,8 +37,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The election timeouts that a write may take before a leader considers its disk stalled. One would suffice for a
-/// single slow disk, but if all are slow a new leader would be no better.
+/// The election timeouts that a write may take before a leader considers its disk stalled. One timeout would suffice
+/// for a single slow disk. But if all disks are slow, a new leader would be no better.
 const DISK_STALL_TIMEOUTS: u64 = 2;
 
 /// How a replica is started.
@@ -83,7 +83,8 @@ impl StartSpec {
 const INFLIGHT_BYTES_MAX: u64 = 64 << 20;
 /// The maximum unacknowledged appends per follower.
 const INFLIGHT_APPENDS_MAX: usize = 256;
-/// The size from which a snapshot's lease setting is read ahead of its state. A smaller one is loaded about as fast.
+/// The size from which a snapshot's lease setting is read ahead of its state. A smaller snapshot is loaded about as
+/// fast.
 const LARGE_SNAPSHOT_BYTES: u64 = 1 << 20;
 
 fn election_spread(group: GroupId) -> u64 {
@@ -277,7 +278,8 @@ impl Starter {
         Ok(())
     }
 
-    /// Fails if a replica of the group may be using its storage. The jobs of a quarantined one may still be running.
+    /// Fails if a replica of the group may be using its storage. The jobs of a quarantined replica may still be
+    /// running.
     fn check_not_loaded(&self, group: GroupId) -> Result<(), StartError> {
         match self.host.group(group) {
             Some(shared) if shared.is_closed() && self.host.is_stalled(&shared) => {
@@ -312,7 +314,8 @@ impl Starter {
         Ok((map_in_parallel(specs, on_disk.min(self.host.config.opens_max), open), claim))
     }
 
-    /// Builds a stored or new replica, and returns a new one's initial state. Reads at most `room` bytes of log.
+    /// Builds a stored or new replica, and returns the initial state of a new replica. Reads at most `room` bytes of
+    /// log.
     fn build(
         &self,
         spec: StartSpec,
@@ -358,7 +361,7 @@ impl Starter {
                 {
                     first.hard_state = HardState { commit: first.hard_state.commit, ..blank.hard_state };
                 }
-                // Removed replica IDs stay removed when the group returns under a new one.
+                // Removed replica IDs stay removed when the group returns under a new replica ID.
                 first.bootstrap.gone = former.map(|s| s.bootstrap.gone).unwrap_or_default();
                 (first, true)
             }
@@ -482,8 +485,8 @@ impl Starter {
         mix(seed, count, 1) | 1
     }
 
-    /// Whether the replica leaves failure detection to the hosts. That must be no slower than its own timeout, and a
-    /// follower that times out by mistake must not disrupt its leader.
+    /// Whether the replica leaves failure detection to the hosts. The hosts' detection must be no slower than the
+    /// replica's own timeout, and a follower that times out by mistake must not disrupt its leader.
     fn delegates(&self, config: &ReplicaConfig) -> bool {
         let is_prompt = self.host.config.suspect_after_nanos <= config.election_timeout_nanos;
         is_prompt && config.pre_vote && config.check_quorum && config.quiesce_after_nanos > 0
@@ -516,7 +519,8 @@ impl Starter {
                 .host
                 .leases
                 .get()
-                // A read of the catalog must prove a quorum: a change that lacks one could still be committed later.
+                // A read of the catalog must prove a quorum: a change that lacks a quorum could still be committed
+                // later.
                 .filter(|policy| !self.host.factories.is_catalog(config.group) && (policy.covers)(config.group))
                 .map_or(0, |policy| policy.nanos),
             disk_timeout_nanos: DISK_STALL_TIMEOUTS * config.election_timeout_nanos,
@@ -563,7 +567,8 @@ fn can_rejoin(state: &GroupState) -> bool {
     !state.removed && !is_blank(state) && state.snapshot.is_none() && state.last.index.is_zero()
 }
 
-/// Checks that exactly the witnesses are started as such. A replica absent from the membership is joining, and passes.
+/// Checks that a replica is started as a witness if and only if the membership lists it as a witness. A replica absent
+/// from the membership is joining, and passes.
 fn check_kind(config: &ReplicaConfig, membership: &Membership) -> Result<(), StartError> {
     let (group, replica) = (config.group, config.replica);
     match membership.kind(replica) {

@@ -38,7 +38,8 @@ const LAST_ROUNDS_MAX: usize = 10_000;
 /// The watchdog's checks per shortest election timeout. An apply round that spans two checks is slow.
 const CHECKS_PER_TIMEOUT: u64 = 8;
 
-/// No shorter apply round is slow, since a batch of commands may be sized to take nearly this long.
+/// An apply round shorter than this never counts as slow, since a batch of commands may be sized to take nearly this
+/// long.
 const SLOW_ROUND_NANOS_MIN: u64 = 10_000_000;
 
 /// Workers that one thread runs in turn.
@@ -54,9 +55,9 @@ pub(crate) struct WorkerThread {
     is_broken: AtomicBool,
     /// The indexes of the thread's apply workers.
     applies: Range<usize>,
-    /// Set if it has both kinds of workers.
+    /// Set if the thread runs both step workers and apply workers.
     phase: Option<Mutex<Phase>>,
-    /// Wakes detached apply workers. Their mailboxes still wake the step workers' thread, which passes that on.
+    /// Wakes detached apply workers. Their mailboxes still wake the step workers' thread, which passes the wake-up on.
     detached_notifier: Notifier,
     /// The current thread and its stalled predecessors.
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -231,8 +232,8 @@ impl WorkerThread {
         let (mut again, mut next, mut nth) = (false, None, 0);
         let has_ended = |worker: &mut Box<dyn Worker>| {
             if nth == 1 {
-                // The first of several is the poller. It notifies the workers that follow, which need no second round
-                // for that.
+                // If there are several workers, the first is the poller. The poller notifies the workers that follow
+                // it, and they need no second round for that notification.
                 self.notifier.take();
             }
             nth += 1;
@@ -290,7 +291,7 @@ impl WorkerThread {
         self.threads.lock().iter().all(JoinHandle::is_finished)
     }
 
-    /// Joins its threads, which have ended. Returns whether one of them panicked.
+    /// Joins the current and the replaced threads, which must have ended. Returns whether any thread panicked.
     pub(crate) fn join(&self) -> bool {
         let threads = std::mem::take(&mut *self.threads.lock());
         threads.into_iter().map(JoinHandle::join).filter(Result::is_err).count() > 0
@@ -384,8 +385,8 @@ pub(crate) fn round(shared: &HostShared, worker: &mut dyn Worker) -> Option<Work
     shared.fail_on_panic(|| worker.run_round(shared.clock.now()))
 }
 
-/// Like [`round`], but after a panic runs another, in which the worker sees the host's failure and notifies its
-/// waiters. Returns `None` if that panics too.
+/// Like [`round`], but after a panic runs another round, in which the worker sees the host's failure and notifies its
+/// waiters. Returns `None` if the second round panics too.
 fn round_or_end(shared: &HostShared, worker: &mut dyn Worker) -> Option<Work> {
     round(shared, worker).or_else(|| round(shared, worker))
 }

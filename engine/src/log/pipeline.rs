@@ -28,7 +28,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// About what an update takes in the journal besides its runs.
+/// The approximate size of an update in the journal, excluding its runs.
 const UPDATE_BYTES: u64 = 64;
 
 /// The batches of one step worker.
@@ -83,7 +83,7 @@ impl WritePipeline {
         }
     }
 
-    /// The log writer's inbox. A batch pushed there directly precedes the open one.
+    /// The log writer's inbox. A batch pushed there directly precedes the open batch.
     pub(crate) fn writer(&self) -> &Arc<WriterInbox> {
         &self.writer
     }

@@ -13,7 +13,7 @@ use longboat_raft::Time;
 const STALL_NANOS: u64 = 6_000_000;
 /// The size below which a write is small: its cost hardly depends on its size.
 const SMALL_BYTES: u64 = 32 << 10;
-/// Each stall lengthens the interval by a step, and each second shortens it by one.
+/// Each stall lengthens the interval by a step, and each second shortens it by a step.
 const STEP_NANOS: u64 = 250_000;
 const DECAY_NANOS: u64 = 1_000_000_000;
 const INTERVAL_NANOS_MAX: u64 = 2_000_000;
@@ -53,7 +53,7 @@ impl SyncPace {
         if is_small && sync.ended.nanos_since(sync.began) >= STALL_NANOS && sync.ended >= self.suspended_until {
             self.record_stall(sync.ended);
         }
-        // Several updates of one group may be those of a sequential client, at a follower that lags.
+        // On a lagging follower, several updates of one group may come from a single sequential client.
         let waits = is_small && sync.is_shared && self.interval_nanos > STEP_NANOS;
         self.next = waits.then(|| sync.began.plus_nanos(self.interval_nanos));
     }

@@ -65,7 +65,7 @@ pub struct SealedBatch {
 struct Waiting {
     seq: Seq,
     since: Time,
-    /// The groups of its first and last update, if it has any.
+    /// The groups of the batch's first and last update, if the batch has updates.
     groups: Option<[GroupId; 2]>,
     bytes: u64,
     worker: Option<usize>,
@@ -143,7 +143,7 @@ impl<L: LogDb> LogWriter<L> {
                 first_writes += batch.first_writes.len();
                 batch.updates.extend(batch.first_writes.into_iter().map(FirstWrite::into_update));
             }
-            // A batch without updates waits for the preceding ones.
+            // A batch without updates waits for the preceding batches.
             let groups = batch.updates.first().zip(batch.updates.last()).map(|(first, last)| [first.group, last.group]);
             if groups.is_some() {
                 // Published first, because submitting the write may block.
@@ -262,7 +262,8 @@ impl<L: LogDb> LogWriter<L> {
         if let Some(job) = self.log.background_job() {
             self.spawner.spawn(job);
         }
-        // Rewrites wait for a backlog to clear. Otherwise they delay the votes that would let the pinning tails commit.
+        // Rewrites wait for a backlog to clear. Otherwise rewrites would delay the votes needed to commit the log tails
+        // that pin old segments.
         let has_backlog = self.waiting.front().is_some_and(|batch| now.nanos_since(batch.since) > HOUSEKEEPING_NANOS);
         for group in if has_backlog { Vec::new() } else { self.log.pinned() } {
             tracing::debug!(%group, "group's hard state or log tail pins the oldest journal segment");

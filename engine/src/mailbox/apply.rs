@@ -76,7 +76,7 @@ impl ApplyInbox {
         self.queue.clear();
     }
 
-    /// The call that the worker is in, if it is in one.
+    /// The state machine call that the apply worker is executing, if any.
     pub(crate) fn current(&self) -> Option<Call> {
         self.queue.call()
     }

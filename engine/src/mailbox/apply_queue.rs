@@ -1,14 +1,15 @@
 //! An apply worker's task queue, kept separate from the thread that runs it.
 //!
 //! A stalled state machine blocks its thread. So all of a worker's state is in the queue, and its *runner* holds none
-//! of it during a call. A stalled runner is replaced by one on a spare thread, which takes the next task.
+//! of that state during a call. A stalled runner is replaced by a runner on a spare thread, which takes the next task.
 //!
 //! Invariants:
 //! - One runner owns the queue. It checks ownership and takes a task under one lock, so a replaced runner takes none.
 //! - A group has one holder. Replacing a runner atomically marks its group as busy; the group's new tasks wait for the
 //!   replaced runner, which takes them when its call returns.
 //! - A runner that is replaced in a concurrent lookup does not hold its group. It only finishes that *side lookup*.
-//! - A group's order is preserved: items that a runner puts back to wait for a pool job precede those queued meanwhile.
+//! - A group's order is preserved: items that a runner puts back to wait for a pool job precede the items queued
+//!   meanwhile.
 //! - A preempted group leaves the task queue with all of its items. Such groups take turns, one per round, so the other
 //!   groups wait for one time slice however long the backlogs are.
 //! - The lock is never held while a state machine is called or dropped.
@@ -49,7 +50,7 @@ enum Holder {
     Views(Arc<GroupShared>),
     /// Nobody: the group has used its time slice and waits for its turn.
     Preempted(Arc<GroupShared>),
-    /// A runner that was replaced while it called the state machine. It holds the replica.
+    /// A runner that was replaced while it called the state machine. That runner still holds the replica.
     Runner {
         /// The runner's number.
         of: u64,
@@ -70,15 +71,15 @@ struct State {
     owner: u64,
     /// Tasks begun.
     begun: u64,
-    /// How often an owner has finished a task or found none. Replacing an owner is no progress.
+    /// How often an owner has finished a task or found the queue empty. Replacing an owner does not count as progress.
     progress: u64,
-    /// The progress at the last replacement, and the replacements at that progress.
+    /// The value of `progress` when a runner was last replaced, and the number of replacements at that value.
     replaced: (u64, u64),
     /// The replica of the running task.
     current: Option<ReplicaKey>,
-    /// Whether that task has a lookup that locks the state machine.
+    /// Whether the running task has a lookup that locks the state machine.
     has_lookup: bool,
-    /// Set while the owner is in a concurrent lookup, to the rest of its task if there is any.
+    /// Set while the queue's owner runs a concurrent lookup. Holds the rest of the owner's task, if any.
     behind_lookup: Option<Option<ApplyTask>>,
     /// The side lookups, each with its runner.
     side_lookups: Vec<(u64, Call)>,
@@ -86,7 +87,7 @@ struct State {
     busy: Vec<Busy>,
     /// The preempted groups, in the order of their turns.
     preempted: VecDeque<ReplicaKey>,
-    /// Replicas of which a view is being saved.
+    /// The replicas that have a view being saved.
     saving: Vec<Arc<GroupShared>>,
     /// The replica of each pinned view that is being exported.
     exporting: Vec<Arc<GroupShared>>,
@@ -121,7 +122,7 @@ pub(crate) struct Backlog {
     pub(crate) progress: u64,
     /// Whether a thread of the worker is in a call to a state machine.
     pub(crate) is_in_call: bool,
-    /// The calls that have stalled since it last finished a task.
+    /// The calls that have stalled since the worker last finished a task.
     pub(crate) stalled_calls: u64,
 }
 
@@ -224,7 +225,7 @@ impl ApplyQueue {
             }
             !queue.tasks.is_empty() || !ended.is_empty() || !queue.preempted.is_empty()
         };
-        // Outside of the lock: it may be the last handle on a replica.
+        // Dropped outside of the lock, because this may drop the last handle on a replica.
         drop(ended);
         Some(any)
     }
@@ -257,8 +258,8 @@ impl ApplyQueue {
         Next::Nothing
     }
 
-    /// Parks `items` and the group's queued tasks until its turn. Returns the items if `runner` was replaced, since it
-    /// then has a thread to itself.
+    /// Parks `items` and the group's queued tasks until the group's turn. Returns the items if `runner` was replaced,
+    /// since that runner then has a thread to itself.
     pub(crate) fn preempt(
         &self,
         runner: u64,
@@ -283,7 +284,7 @@ impl ApplyQueue {
         None
     }
 
-    /// Finishes the previous task and takes that of the preempted group whose turn it is.
+    /// Finishes the previous task and takes the task of the next preempted group.
     pub(crate) fn next_preempted(&self, runner: u64) -> Next {
         let mut queue = self.0.lock();
         if queue.owner != runner {
@@ -319,7 +320,7 @@ impl ApplyQueue {
         (has_new || !queue.tasks.is_empty()).then_some(backlog)
     }
 
-    /// The call that the owner is in.
+    /// The state machine call that the queue's owning runner is executing, if any.
     pub(crate) fn call(&self) -> Option<Call> {
         let queue = self.0.lock();
         let is_concurrent = queue.behind_lookup.is_some();
@@ -338,7 +339,7 @@ impl ApplyQueue {
         }
     }
 
-    /// Returns those items, unless `runner` was replaced.
+    /// Returns the items that `begin_lookup` took, unless `runner` was replaced.
     pub(crate) fn end_lookup(&self, runner: u64, items: &mut ApplyItems) {
         let mut queue = self.0.lock();
         if queue.owner == runner
@@ -348,7 +349,7 @@ impl ApplyQueue {
         }
     }
 
-    /// Forgets the side lookup of a replaced runner. Returns whether it had one.
+    /// Forgets the side lookup of a replaced runner. Returns whether the runner had a side lookup.
     pub(crate) fn end_side_lookup(&self, runner: u64) -> bool {
         self.0.lock().side_lookups.extract_if(.., |(of, _)| *of == runner).count() > 0
     }
@@ -386,7 +387,7 @@ impl ApplyQueue {
         Some(queue.owner)
     }
 
-    /// Takes over an idle queue whose thread was replaced while it worked on another.
+    /// Takes over an idle queue whose thread was replaced while that thread worked on another queue.
     pub(crate) fn take_over(&self) -> u64 {
         let mut queue = self.0.lock();
         assert_eq!(queue.current, None, "a runner works on one queue at a time");
@@ -394,9 +395,8 @@ impl ApplyQueue {
         queue.owner
     }
 
-    /// Gives a replaced runner its group's new items. If there are none, or a job holds the group, it returns to the
-    /// queue's owner. That owner may since have stalled in the group too, in which case this runner must not release
-    /// it.
+    /// Gives a replaced runner its group's new items. If there are none, or a job holds the group, the group returns to
+    /// the queue's owner. If that owner has since stalled in the same group, this runner must not release the group.
     pub(crate) fn give_back(&self, runner: u64, shared: &Arc<GroupShared>) -> Option<ApplyItems> {
         let mut queue = self.0.lock();
         let at = queue.busy_at(ReplicaKey::of(shared))?;
@@ -411,7 +411,8 @@ impl ApplyQueue {
         None
     }
 
-    /// Parks the group until the job just started releases the state machine. Returns the items if it already has.
+    /// Parks the group until the job just started releases the state machine. Returns the items if the job has released
+    /// it already.
     pub(crate) fn wait_for_job(
         &self,
         shared: &Arc<GroupShared>,

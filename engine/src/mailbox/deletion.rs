@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct StoppedForDeletion {
     /// The replica's last membership.
     pub state: LastState,
-    /// The last index that it handed to apply, and the last in its log.
+    /// The last index that the replica handed to its apply worker, and the last index in its log.
     pub progress: (Index, Index),
     /// A split had not ended.
     pub is_splitting: bool,

@@ -28,11 +28,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// About the sizes of a completion with one small result, and of a batch of reads. Constants need no loop.
+/// The approximate sizes of a completion with one small result, and of a batch of reads. They are constants so that
+/// using them needs no loop.
 const COMPLETION_BYTES: usize = 128;
 const READS_BYTES: usize = 48;
 
-/// Infrequent work for a step worker. Commands carry the replica's handle, so they never reach a later incarnation.
+/// Infrequent work for a step worker. Commands carry the replica's handle, so they never reach a later start of the
+/// replica.
 pub enum Command {
     /// Load the next replica from the worker's arrival channel.
     Start,
@@ -46,7 +48,7 @@ pub enum Command {
     StopDeleted {
         /// The replica.
         shared: Arc<GroupShared>,
-        /// Whether it may answer `Busy`, to finish a split or a membership change.
+        /// Whether the replica may answer `Busy`, to finish a split or a membership change.
         may_defer: bool,
         /// Receives the replica's state at the stop.
         reply: Reply<deletion::StoppedForDeletion>,
@@ -119,7 +121,7 @@ pub enum Command {
         shared: Arc<GroupShared>,
         /// The core's ticket.
         ticket: u64,
-        /// The first entry that it asked for.
+        /// The index of the first entry that the replica asked for.
         lo: Index,
         /// The entries.
         runs: Result<Vec<Run>, longboat_logdb::ReadError>,
@@ -140,7 +142,7 @@ pub struct InFrame {
 /// An event from the failure detector for a step worker.
 #[derive(Clone, Debug)]
 pub enum PeerEvent {
-    /// The peer is suspected, or now also by groups with a longer election timeout.
+    /// The peer has become suspected, or the suspicion now also applies to groups with a longer election timeout.
     Suspected(HostId),
     /// The peer is no longer suspected.
     Reachable(HostId),
@@ -150,7 +152,7 @@ pub enum PeerEvent {
         from: HostId,
         /// The exchange.
         check: ReadCheck,
-        /// The sum over the followers that it leads, as of the check's arrival.
+        /// The hash sum over this host's followers that the peer leads, as of the check's arrival.
         followed: QuiescedSum,
     },
     /// The peer's reply to a read check.
@@ -159,7 +161,7 @@ pub enum PeerEvent {
         from: HostId,
         /// The number of the exchange.
         number: u64,
-        /// The sum over its followers that are led from here.
+        /// The hash sum over the peer's followers whose leaders are on this host.
         followed: u64,
     },
     /// The peer has restarted, so its replicas no longer lead.
@@ -209,12 +211,12 @@ pub struct ApplyTask {
 }
 
 impl ApplyTask {
-    /// Whether it has a lookup that locks the state machine.
+    /// Whether the task has a lookup that locks the state machine.
     pub(crate) fn has_exclusive_lookup(&self) -> bool {
         self.items.iter().any(|item| item.is_lookup() && !item.is_concurrent_on(&self.shared))
     }
 
-    /// Prefetches for the tasks that follow the first one: the group of a later one, and the state machine of the next.
+    /// Prefetches for the upcoming tasks: the state machine of the next task, and the group of a later task.
     #[inline]
     pub(crate) fn prefetch(upcoming: &VecDeque<Self>) {
         if let Some(later) = upcoming.get(4) {
@@ -249,7 +251,7 @@ pub enum ApplyItem {
     Run(Run, Option<Waiter>),
     /// Continue a run.
     Resume(Box<RunPart>),
-    /// Do so after a delay, because the state machine has deferred the next command for this reason.
+    /// Continue a run after a delay, because the state machine has deferred the next command for this reason.
     Defer(Box<(RunPart, String)>),
     /// Apply a split, and then the run that holds it.
     Split(Box<(SplitTask, Run)>),
@@ -261,14 +263,14 @@ pub enum ApplyItem {
     Capture(Box<(Arc<StatePin>, SnapshotMeta)>),
     /// Send a follower the state as it is at this point.
     Stream(Box<SendTicket>),
-    /// Replace the state by this snapshot's.
+    /// Replace the state with the state in this snapshot.
     Recover(Box<SnapshotMeta>),
     /// The replica no longer exists.
     Close,
 }
 
 impl ApplyItem {
-    /// Whether it only reads the state, possibly all of it: queries, or a consistency check.
+    /// Whether the item only reads the state, possibly the whole state: queries, or a consistency check.
     pub(crate) fn is_lookup(&self) -> bool {
         match self {
             Self::Run(run, _) => run.is_check(),
@@ -276,12 +278,12 @@ impl ApplyItem {
         }
     }
 
-    /// Whether it runs without the lock of the replica's state machine.
+    /// Whether the item runs without the lock of the replica's state machine.
     pub(crate) fn is_concurrent_on(&self, shared: &GroupShared) -> bool {
         matches!(self, Self::Reads(..)) && shared.machine.has_concurrent_lookups()
     }
 
-    /// Whether it completes requests of this replica's clients.
+    /// Whether the item completes requests of this replica's clients.
     pub(crate) fn has_clients(&self) -> bool {
         match self {
             Self::Run(_, waiter) => waiter.is_some(),
@@ -290,7 +292,7 @@ impl ApplyItem {
         }
     }
 
-    /// The measurement of the requests that it completes, if they have one.
+    /// The measurement of the requests that the item completes, if they are measured.
     pub(crate) fn measurement(&self) -> Option<&Measured> {
         match self {
             Self::Run(_, waiter) => waiter.as_ref()?.results.measurement(),

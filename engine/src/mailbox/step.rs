@@ -26,7 +26,7 @@ pub struct WorkerInbox {
     gone: AtomicBool,
     /// Twice the rounds that the worker has finished, plus one during a round.
     rounds: AtomicU64,
-    /// The durability of its batches.
+    /// Tracks which of the worker's batches are durable.
     pub durable: DurableMark,
     /// Wakes the worker.
     pub notifier: Arc<Notifier>,
@@ -49,7 +49,8 @@ impl WorkerInbox {
         }
     }
 
-    /// Lists a replica that became ready. The first one wakes the worker, which may leave the list for a later round.
+    /// Lists a replica that became ready. The first listed replica wakes the worker, which may leave the list for a
+    /// later round.
     pub fn ready(&self, at: SlotRef) {
         if plant::is("woken-before-it-is-left") {
             return self.notifier.after(|| self.ready.lock().push(at));
@@ -67,7 +68,8 @@ impl WorkerInbox {
         out.extend(self.ready.lock().drain(..));
     }
 
-    /// Queues a command and wakes the worker. If that has exited, the command is dropped, which fails its request.
+    /// Queues a command and wakes the worker. If the worker has exited, the command is dropped, which fails its
+    /// request.
     pub fn command(&self, command: Command) {
         let gone = plant::is("gone-asked-before-leaving").then(|| self.gone.load(Ordering::SeqCst));
         self.notifier.after(|| {
@@ -159,9 +161,9 @@ impl WorkerInbox {
 /// writes its own number before it reads the other's.
 #[derive(Debug, Default)]
 pub struct DurableMark {
-    /// The worker's newest batch that is durable, with all before it.
+    /// The worker's newest durable batch. All earlier batches are durable too.
     durable: AtomicU64,
-    /// The worker is woken for each batch up to this one.
+    /// The worker is woken for each batch up to this sequence number.
     wanted: AtomicU64,
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 pub struct Mailboxes {
     step: Box<[WorkerInbox]>,
     apply: Box<[ApplyInbox]>,
-    /// For whichever step worker sends frames next.
+    /// The acknowledgements to be sent by whichever step worker sends frames next.
     pub(crate) acks: Acks,
 }
 

@@ -1,9 +1,10 @@
-//! The commit indexes that one host has yet to be sent.
+//! The commit indexes that are waiting to be sent to one host.
 //!
 //! Every append carries the commit index, so a group's next append makes a separate message redundant, and saves its
 //! follower a visit. The delay grows with the number of groups that wait, since each is then written less often.
 //!
-//! Invariant: a queued index is sent, or superseded by a message with one at least as high, within the longest delay.
+//! Invariant: a queued index is sent, or superseded by a message with an index at least as high, within the longest
+//! delay.
 
 use crate::util::NEVER;
 use ahash::AHashMap;
@@ -11,7 +12,7 @@ use longboat_raft::{Body, GroupId, History, Index, Message, ReplicaId, Term, Tim
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 
-/// The delay of a single commit index, what each further one adds to it, and its bound.
+/// The delay of a single queued commit index, the delay that each further index adds, and the maximum delay.
 pub(super) const DELAY_NANOS_MIN: u64 = 2_000_000;
 const DELAY_NANOS_PER_GROUP: u64 = 250_000;
 pub(super) const DELAY_NANOS_MAX: u64 = 50_000_000;
@@ -26,7 +27,7 @@ pub(super) struct Commit {
 }
 
 impl Commit {
-    /// The commit index that `message` carries, if it is an append or has nothing else.
+    /// The commit index that `message` carries, if the message is an append or carries nothing else.
     pub(super) fn of(group: GroupId, history: History, message: &Message) -> Option<Self> {
         let (Body::Commit { commit } | Body::Append { commit, .. }) = message.body else { return None };
         Some(Self { group, history, route: (message.from, message.to, message.term), index: commit })
@@ -45,7 +46,8 @@ impl Commit {
 /// At most one commit index per group, oldest first.
 #[derive(Default)]
 pub(super) struct CommitQueue {
-    /// Each with the time at which it was queued. A removed one leaves a gap, though never at the front.
+    /// The commit indexes, each with the time at which it was queued. A removed index leaves a gap, though never at the
+    /// front.
     queue: VecDeque<(Time, Option<Commit>)>,
     /// The groups' positions, which count the `popped` items too.
     positions: AHashMap<GroupId, usize>,
@@ -57,7 +59,7 @@ impl CommitQueue {
         self.queue.is_empty()
     }
 
-    /// Queues `commit`. If its group has one already, takes its place and returns it.
+    /// Queues `commit`. If the group already has a queued commit index, replaces and returns that index.
     #[inline(always)]
     pub(super) fn insert(&mut self, commit: Commit) -> Option<Commit> {
         match self.positions.entry(commit.group) {
@@ -80,7 +82,7 @@ impl CommitQueue {
         commit
     }
 
-    /// Starts the delay of those that were queued in this round.
+    /// Starts the delay of the commit indexes that were queued in this round.
     pub(super) fn end_round(&mut self, now: Time) {
         self.queue.iter_mut().rev().take_while(|(since, _)| *since == NEVER).for_each(|(since, _)| *since = now);
     }
@@ -91,12 +93,12 @@ impl CommitQueue {
         (DELAY_NANOS_MIN + further * DELAY_NANOS_PER_GROUP).min(nanos_max)
     }
 
-    /// When the oldest will have waited for `nanos`.
+    /// When the oldest commit index will have waited for `nanos`.
     pub(super) fn due(&self, nanos: u64) -> Option<Time> {
         self.queue.front().map(|(since, _)| since.plus_nanos(nanos))
     }
 
-    /// Takes the oldest, if it has waited for `nanos`.
+    /// Takes the oldest commit index, if it has waited for `nanos`.
     pub(super) fn pop(&mut self, now: Time, nanos: u64) -> Option<Commit> {
         self.due(nanos).filter(|due| *due <= now)?;
         self.remove(self.queue.front()?.1?.group)

@@ -3,7 +3,7 @@
 use ahash::AHashMap;
 use longboat_raft::HostId;
 
-/// The hosts that are found without hashing, if their IDs are consecutive.
+/// The number of hosts that can be looked up without hashing, if their IDs are consecutive.
 const RECENT: usize = 32;
 
 #[derive(Default)]
@@ -14,7 +14,7 @@ pub(super) struct HostNumbers {
 }
 
 impl HostNumbers {
-    /// The host's number. A new host gets the count of the earlier ones.
+    /// The host's number. A new host gets the next unused number.
     #[inline]
     pub(super) fn of(&mut self, host: HostId) -> usize {
         match self.recent[host.0 as usize % RECENT] {

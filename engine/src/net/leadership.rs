@@ -1,11 +1,11 @@
 //! Tells the peers this host's health, and plans how many leaders to give to each of them.
 //!
-//! Balancing is diffusion: of its surplus over a peer, a host gives that peer one share per balancing host. If all
-//! hosts share groups, one plan evens them out. Plans are made at random times and from fresh counts, so that hosts
-//! rarely fill the same gap twice.
+//! Balancing is diffusion: a host divides its surplus of leaders over a peer by the number of balancing hosts, and
+//! gives that peer one share. If all hosts share groups, one plan evens them out. Plans are made at random times and
+//! from fresh counts, so that hosts rarely fill the same gap twice.
 //!
-//! Invariants: a fit host that does not balance sends nothing. A leader moves only to a host with at least two
-//! fewer, so moves end and a balanced cluster quiesces.
+//! Invariants: a fit host that does not balance sends nothing. A leader moves only to a host with at least two fewer
+//! leaders, so moves end and a balanced cluster quiesces.
 
 use crate::net::failure_detector::SendToHost;
 use crate::state::HostShared;

@@ -8,10 +8,11 @@ use longboat_raft::{Fingerprint, GroupId, History, HostId, Membership};
 use longboat_transport::Transport;
 use longboat_transport::wire::{HOST_ITEMS_MAX, HostMessage, OriginNotice};
 
-/// The history that a peer's must not conflict with.
+/// The history that a peer's history must not conflict with.
 ///
-/// A replica that was bootstrapped without a fingerprint expects that of its initial members. It does not put it on
-/// its messages, because the members of such a group may have been started with different lists.
+/// A replica that was bootstrapped without a fingerprint expects the fingerprint of its initial members. The replica
+/// does not put that fingerprint on its messages, because the members of such a group may have been started with
+/// different lists.
 pub(crate) fn expected_history(own: History, initial: &Membership) -> History {
     if own.has_fingerprint() || initial.hosts.is_empty() {
         return own;

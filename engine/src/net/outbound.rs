@@ -23,7 +23,7 @@ pub(crate) struct Outbound {
     early: Outbox,
     pub(crate) read_checks: ReadChecks,
     unsent: Vec<(GroupId, Unsent)>,
-    /// The buffer that is swapped with that of the log writer's acknowledgements.
+    /// The buffer that is swapped with the buffer of the log writer's acknowledgements.
     acks: Vec<(HostId, Bytes)>,
     /// The peers whose append queues may have waiting groups.
     watched: Vec<Arc<Peer>>,
@@ -82,7 +82,7 @@ impl Outbound {
         self.origins.entry(host).or_default().push(notice);
     }
 
-    /// Stops delaying commit indexes for a host that is waiting for one.
+    /// Stops delaying commit indexes for a host that is waiting for a commit index.
     pub(crate) fn expedite(&mut self, now: Time, host: HostId) {
         self.early.expedite(now, host);
     }

@@ -120,9 +120,9 @@ struct HostOut {
     /// The transport has dropped a bulk frame of this round.
     dropped: bool,
     commits: CommitQueue,
-    /// For each group whose commit indexes are sent at once, the index up to which that holds.
+    /// For each group whose commit indexes are sent at once, the index up to which they are not delayed.
     awaited: AHashMap<GroupId, Index>,
-    /// No commit index is delayed before this time. `is_prompt` says whether that held in the last round.
+    /// No commit index is delayed before this time. `is_prompt` says whether the delay was suspended in the last round.
     prompt_until: Time,
     is_prompt: bool,
 }

@@ -1,8 +1,9 @@
 //! Confirms all of a round's reads in one exchange with each peer host, instead of heartbeats in each group.
 //!
-//! The peer replies with the hash sum over its followers that are delegated to this host. If that equals this host's
-//! sum over the same members, then each of them was still in its leader's term after the reads arrived, which is what a
-//! heartbeat response would prove. No clock is involved. If the sums differ, the reads fall back to heartbeats.
+//! The peer replies with the hash sum over its followers that are delegated to this host. If the peer's sum equals this
+//! host's sum over the same members, then each member was still in its leader's term after the reads arrived. A
+//! heartbeat response would prove the same. No clock is involved. If the sums differ, the reads fall back to
+//! heartbeats.
 //!
 //! Invariant: an exchange is sent after the reads that carry its number have arrived.
 
@@ -13,18 +14,19 @@ use longboat_raft::HostId;
 use longboat_transport::wire::{HostMessage, ReadCheck};
 use std::collections::VecDeque;
 
-/// The most replicas that wait for one host's replies. Older ones are forgotten, and their reads are retried.
+/// The most replicas that wait for one host's replies. Replicas that have waited longer are forgotten, and their reads
+/// are retried.
 const WAITING_MAX: usize = 64 << 10;
 
 /// The exchanges of one step worker.
 pub(crate) struct ReadChecks {
     /// The exchange of the current round.
     open: ReadCheck,
-    /// The hosts that it goes to.
+    /// The hosts to which the current exchange is sent.
     due: Vec<HostId>,
     /// The replicas that wait for each host, by ascending exchange number.
     waiting: Vec<VecDeque<(u64, SlotRef)>>,
-    /// The hosts' positions there.
+    /// The position of each host in `waiting`.
     numbers: HostNumbers,
 }
 
@@ -39,7 +41,7 @@ impl ReadChecks {
         self.open.number
     }
 
-    /// Includes `host` in that exchange, for the replica.
+    /// Includes `host` in the current exchange, on behalf of the replica.
     #[inline]
     pub(crate) fn ask(&mut self, host: HostId, at: SlotRef) {
         let nth = self.position(host);
@@ -62,7 +64,8 @@ impl ReadChecks {
         }
     }
 
-    /// The next replica for which `host`'s reply to exchange `number` counts. It also counts for earlier exchanges.
+    /// The next replica for which `host`'s reply to exchange `number` counts. The reply also counts for earlier
+    /// exchanges.
     #[inline]
     pub(crate) fn next_answered(&mut self, host: HostId, number: u64) -> Option<SlotRef> {
         let nth = self.position(host);

@@ -12,8 +12,8 @@ const CHECK_NANOS: u64 = 100_000_000;
 /// The delay after a failed write.
 const RETRY_NANOS: u64 = 10_000_000_000;
 
-/// Finalizes that level, and returns the earliest time to check again, if ever. Must run on the polling
-/// thread, so that the store of every connected peer is known.
+/// Finalizes the feature level of the cluster's oldest store, and returns the earliest time to check again, if ever.
+/// Must run on the polling thread, so that the store of every connected peer is known.
 pub(crate) fn finalize_new_cluster(host: &HostShared, transport: &dyn Transport, now: Time) -> Option<Time> {
     let levels = transport.finalized_level() + 1..=host.oldest_store_level();
     if host.lifecycle.has_failed() || levels.is_empty() {
@@ -24,7 +24,7 @@ pub(crate) fn finalize_new_cluster(host: &HostShared, transport: &dyn Transport,
         return Some(now.plus_nanos(CHECK_NANOS));
     }
     let lost = host.banned_hosts();
-    // A host may run an older build than the one that created its store.
+    // A host may run an older build than the build that created its store.
     let mut outcomes = levels.rev().map(|level| transport.finalize_level(level, Finalizer::Poller, &members, &lost));
     match outcomes.find(|outcome| !matches!(outcome, Err(UpgradeError::OlderBuild(_))))? {
         Ok(()) => None,

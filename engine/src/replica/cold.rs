@@ -33,8 +33,8 @@ pub(crate) struct ColdState {
     pub(crate) delivered: Option<Index>,
     /// Restored from a snapshot that the state machine must recover from first.
     pub(crate) recover_first: Option<Box<SnapshotMeta>>,
-    /// The snapshot that reset the log, until its record is durable. Recovery, reads, saves and applies wait for that,
-    /// so that a crash cannot leave the state machine ahead of the log.
+    /// The snapshot that reset the log, until its record is durable. Recovery, reads, saves and applies wait for the
+    /// record, so that a crash cannot leave the state machine ahead of the log.
     pub(crate) installing: Option<Index>,
     /// Members whose hosts have lost their stores.
     pub(crate) fenced: Vec<ReplicaId>,
@@ -44,7 +44,7 @@ pub(crate) struct ColdState {
     pub(crate) missed: Vec<(ReplicaId, Starts)>,
     /// Locally requested consistency checks.
     pub(crate) comparisons: Vec<Comparison>,
-    /// The splits in progress, in log order. Only the last can lack its end.
+    /// The splits in progress, in log order. Only the last split can lack its `End` entry.
     pub(super) splits: Vec<OpenSplit>,
     /// Forwarded proposals that wait for the end of a leader transfer.
     pub(super) held_forwards: HeldForwards,

@@ -82,7 +82,7 @@ impl StepContext {
         self.apply(shared, ApplyItem::Close);
     }
 
-    /// The items of the replica's task, to which the caller adds one.
+    /// The items of the replica's task, to which the caller adds an item.
     #[inline(always)]
     pub(super) fn items_for(&mut self, shared: &Arc<GroupShared>) -> &mut ApplyItems {
         let tasks = &mut self.apply[shared.apply_worker()];

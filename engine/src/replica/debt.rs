@@ -1,6 +1,7 @@
 //! Counts the committed entries that a leader has yet to send a voter towards the debt of the voter's host.
 //!
-//! Invariant: a host's debt is the sum of the [`Debt`]s that exist for it. Dropping one removes its part.
+//! Invariant: a host's debt is the sum of the [`Debt`]s that exist for it. Dropping a `Debt` removes its part of the
+//! sum.
 
 use crate::state::HostShared;
 use crate::state::flow::catch_up::CatchUp;
@@ -75,11 +76,11 @@ impl Debt {
         self.turn = turn;
         // A host that has fallen behind the log's start is still lagging while it gets a snapshot.
         let is_behind = Self::is_owed(core, member) && (advances || is_lagging);
-        // Unrestrained, a group that has just caught up would fall behind again at the others' expense.
+        // Without throttling, a group that has just caught up would fall behind again at the other groups' expense.
         is_behind || (advances && turn.is_some())
     }
 
-    /// Changes the host's account, and reports if that changes whether it is lagging.
+    /// Changes the host's debt, and reports if the host starts or stops lagging as a result.
     fn change<T>(&self, change: impl FnOnce(&mut CatchUp) -> T) -> T {
         let mut catch_up = self.peer.catch_up.lock();
         let was_lagging = catch_up.is_lagging();

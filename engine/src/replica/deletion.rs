@@ -4,9 +4,9 @@ use crate::mailbox::deletion::{LastState, StoppedForDeletion};
 use crate::replica::Replica;
 
 impl Replica {
-    /// Describes the replica for a stop that follows at once. With `may_defer`, returns `None` if it should first
-    /// finish a split, whose child needs the parent's replicas, or a membership change, so that it can vouch for the
-    /// members.
+    /// Describes the replica for a stop that follows at once. With `may_defer`, returns `None` if the replica should
+    /// first finish a split or a membership change. A split's child needs the parent's replicas. A membership change
+    /// must end before the replica can vouch for the members.
     pub(crate) fn state_for_deletion(&self, may_defer: bool) -> Option<StoppedForDeletion> {
         let is_splitting = !self.cold.splits.is_empty() || self.core.has_unapplied_split();
         let may_change = self.core.may_have_unapplied_config();

@@ -20,7 +20,7 @@ pub(crate) struct FlowState {
     campaign: Campaign,
     /// The replica's campaigns since it last knew a leader.
     campaigns: u8,
-    /// The queue that holds the replica's timer: that of idle replicas (true), or of probing replicas (false).
+    /// The queue that holds the replica's timer: the queue of idle replicas (true), or of probing replicas (false).
     timer: Option<bool>,
     /// The replica is counted as quiesced.
     quiesced: bool,
@@ -48,14 +48,14 @@ pub(crate) enum Campaign {
 }
 
 impl FlowState {
-    /// Returns whether the replica must be added to that queue.
+    /// Returns whether the replica must be added to the queue for `wanted`.
     pub(crate) fn queue_campaign(&mut self, wanted: Campaign) -> bool {
         let is_new = wanted > self.campaign;
         self.campaign = self.campaign.max(wanted);
         is_new
     }
 
-    /// Returns whether the replica was queued. It was not if its turn has come in another queue.
+    /// Returns whether the replica was queued. Returns false if the replica's turn has already come in another queue.
     pub(crate) fn leave_campaign_queue(&mut self) -> bool {
         std::mem::take(&mut self.campaign) != Campaign::None
     }
@@ -131,7 +131,7 @@ impl Replica {
             && let Some(commit) = self.core.group_commit().filter(|commit| !commit.is_zero())
         {
             self.flow.knows_catch_up = true;
-            // A read index may have set it already.
+            // A read index may have set the catch-up target already.
             self.shared.published.learn_commit(commit);
         }
     }
@@ -156,8 +156,8 @@ impl Replica {
         changed
     }
 
-    /// Whether it can free memory by applying. Only then may it refuse appends for lack of memory: uncommitted entries
-    /// are resolved by further appends, so hosts full of them would deadlock.
+    /// Whether the replica can free memory by applying. Only then may the replica refuse appends for lack of memory:
+    /// uncommitted entries are resolved by further appends, so hosts full of them would deadlock.
     pub(crate) fn has_unapplied(&self) -> bool {
         self.core.applied_index() < self.core.commit()
     }

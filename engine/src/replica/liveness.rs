@@ -4,8 +4,8 @@
 //! Host heartbeats therefore count replica starts. A stop notice is stored with that count ([`Starts`]), and is valid
 //! until the member's host starts another replica.
 //!
-//! Invariant: such a leader omits a member from its sums only while the stop notice is valid. Otherwise the member
-//! is *lagging*, like one on a suspected host: the sums differ until the hosts compare their groups, and the member
+//! Invariant: such a leader omits a member from its sums only while the stop notice is valid. Otherwise the member is
+//! *lagging*, like a member on a suspected host: the sums differ until the hosts compare their groups, and the member
 //! responds or the notice is repeated. This holds if the notice and the heartbeat are reordered or lost.
 
 use crate::replica::Replica;
@@ -55,15 +55,16 @@ impl Replica {
             || peers.has_stalled_worker(host, self.config.group, timeout_nanos)
     }
 
-    /// Whether `host` has a stalled disk, and a leader could be elected without its member and this replica. That
-    /// member answers heartbeats, and would otherwise keep a leader in office that can commit nothing.
+    /// Whether `host` has a stalled disk, and a leader could be elected without both this replica and the member on
+    /// `host`. That member answers heartbeats, and would otherwise keep a leader in office although the leader can
+    /// commit nothing.
     pub(crate) fn ignores_stalled_disk(&self, peers: &PeerTable, host: HostId) -> bool {
         let is_stalled = |member| self.host_of(member).is_some_and(|host| peers.has_stalled_disk(host));
         peers.has_stalled_disk(host)
             && !quorum::is_blocked(self.core.membership(), |member| member == self.config.replica || is_stalled(member))
     }
 
-    /// Whether the voters that this replica reaches in both directions, and that can store a vote, are a quorum.
+    /// Whether a quorum of voters can store a vote and exchange messages with this replica in both directions.
     pub(crate) fn could_be_elected(&self, peers: &PeerTable) -> bool {
         let is_lost = |host| self.suspects(peers, host) || peers.is_suspected_by(host) || peers.has_stalled_disk(host);
         !quorum::is_blocked(self.core.membership(), |member| self.host_of(member).is_some_and(is_lost))
@@ -122,7 +123,7 @@ impl Replica {
                 true if self.misses(member, &peers.peer(host)) => PeerRole::Misses,
                 lagging => PeerRole::Leads { member, lagging },
             };
-            // A host has one replica per group. If a membership violates that, the first one wins.
+            // A host has one replica per group. If a membership violates that, the first member on the host is used.
             if roles.iter().all(|(other, _)| *other != host) {
                 roles.push((host, role));
             }

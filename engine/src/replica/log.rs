@@ -81,7 +81,8 @@ impl Replica {
         let host = &cx.io.host;
         sometimes!("hard-state-sealed-again");
         let mut update = self.empty_update();
-        // With nothing durable beyond the commit index, what is still in flight is in a younger segment anyway.
+        // With nothing durable beyond the commit index, the entries that are still in flight are in a newer segment
+        // anyway.
         let (first, last) = (self.core.commit().next(), self.core.durable());
         if first <= last
             && let Some(runs) = self.core.tail_from(first)
@@ -99,8 +100,8 @@ impl Replica {
         Update { group: self.config.group, hard_state: self.core.hard_state(), ..Update::default() }
     }
 
-    /// The stored state once all sealed batches are durable. It excludes entries being compacted, which the next
-    /// incarnation would otherwise expect to find.
+    /// The stored state once all sealed batches are durable. It excludes entries being compacted, which the replica's
+    /// next start would otherwise expect to find.
     pub fn stored_state(&self) -> GroupState {
         let (start, terms) = self.core.log_without(self.retention.compacted());
         GroupState {

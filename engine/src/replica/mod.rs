@@ -56,7 +56,8 @@ use longboat_rsm::{MachineKind, RequestError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The most bytes of entries that a follower keeps until its next message instead of being visited to free them.
+/// The most bytes of entries that a follower keeps until its next message instead of getting ready handling only to
+/// free them.
 const UNSETTLED_BYTES_MAX: usize = 4 << 10;
 
 /// A replica in its worker's table.
@@ -145,7 +146,7 @@ impl Replica {
         self.at
     }
 
-    /// The state of its snapshots.
+    /// The state of the replica's snapshots.
     pub fn snapshots(&self) -> &SnapshotState {
         &self.snapshots
     }
@@ -181,8 +182,9 @@ impl Replica {
         self.core.applied_index() != self.core.handed() || self.tracker.get().is_some_and(Tracker::awaits_apply)
     }
 
-    /// Whether the worker should come back to free what the apply worker finishes. A follower that waits for a commit
-    /// index gets ready handling soon anyway, from its leader or its timer, and may keep a few entries until then.
+    /// Whether the step worker should revisit the replica to free the entries that the apply worker finishes. A
+    /// follower that waits for a commit index gets ready handling soon anyway, from its leader or its timer, and may
+    /// keep a few entries until then.
     #[inline]
     pub(crate) fn needs_settling(&self) -> bool {
         let core = &self.core;
@@ -338,7 +340,7 @@ impl Replica {
         prefetch(&*self.shared);
     }
 
-    /// Prefetches what ready handling needs besides, once that is in the cache.
+    /// Prefetches the further data that ready handling needs, once the data of `prefetch_heap` is in the cache.
     #[inline]
     pub(crate) fn prefetch_requests(&self) {
         // Only a run that was sealed here has its reference count next to its bytes.
@@ -380,7 +382,8 @@ impl Replica {
     }
 }
 
-/// Stores a value that only this thread writes. An unchanged one leaves the cache line with its readers.
+/// Stores a value that only this thread writes. An unchanged value is not stored, so that the readers keep the cache
+/// line.
 fn update(cell: &AtomicU64, value: u64) {
     if cell.load(Ordering::Relaxed) != value {
         cell.store(value, Ordering::Release);
@@ -393,8 +396,8 @@ impl std::fmt::Debug for Replica {
     }
 }
 
-/// Whether a quorum's hosts are reachable. Without them a leader keeps its role for another election timeout, in which
-/// the others may elect its successor.
+/// Whether a quorum's hosts are reachable. Without a quorum a leader keeps its role for another election timeout,
+/// during which the other members may elect its successor.
 fn reaches_quorum(host: &HostShared, members: &Membership) -> bool {
     let is_unreachable = |on| host.health_of(on).cause() == Some(HealthCause::Unreachable);
     !quorum::is_blocked(members, |replica| members.host_of(replica).is_some_and(is_unreachable))

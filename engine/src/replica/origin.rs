@@ -1,8 +1,8 @@
 //! Tracks the peers whose replica of the group has another origin, and decides which side stops.
 //!
 //! Safety does not depend on the decision, since no message crosses origins. Invariant: a replica with data stops only
-//! if the voters that may share its origin are too few for a quorum. Once its log has grown, those include every voter
-//! without data, which may yet join it.
+//! if the voters that may share its origin are too few for a quorum. Once the replica's log has grown, those voters
+//! include every voter without data, since such a voter may yet join the replica.
 
 use crate::events::ReplicaEvent;
 use crate::net::origin::{expected_history, has_run, is_empty, notice};
@@ -27,7 +27,7 @@ pub(crate) struct Mismatch {
 }
 
 impl Replica {
-    /// Whether it is joining and has neither members nor a log, so that it can adopt any history.
+    /// Whether the replica is joining and has neither members nor a log, so that it can adopt any history.
     pub(crate) fn is_blank(&self) -> bool {
         self.core.membership().hosts.is_empty() && self.core.last().index.is_zero()
     }
@@ -74,7 +74,8 @@ impl Replica {
         if leader.is_none() && has_member && !has_run(&state) {
             self.shared.published.origin_disputed.store(true, Ordering::Release);
         }
-        // Even a majority must not present an empty group in place of one that has data. It loses nothing by stopping.
+        // Even a majority must not present an empty group in place of a group that has data. The empty replica loses
+        // nothing by stopping.
         let hides_data = is_empty(&state) && theirs.has_data && !is_fenced && (has_member || members.hosts.len() == 1);
         let window = MISMATCH_TIMEOUTS * self.core.shared_config().election_timeout_nanos;
         let differs = |voter| {

@@ -2,7 +2,7 @@
 //! while such a host catches up.
 //!
 //! Invariant: after ready handling, a replica holds room in a window only for appends that it expects to be
-//! acknowledged, and is queued only for members that have a demand. Dropping it releases both.
+//! acknowledged, and is queued only for members that have a demand. Dropping the replica releases both.
 
 use crate::group::reason;
 use crate::replica::Replica;
@@ -26,7 +26,7 @@ pub(super) struct PacedMember {
     /// The last index of each append in the window, oldest first.
     in_flight: SmallVec<(Index, AppendId), 4>,
     debt: Option<Box<Debt>>,
-    /// What its host had acknowledged for all groups, when this replica last looked.
+    /// The bytes that the member's host had acknowledged for all groups, when this replica last checked.
     delivered_bytes: u64,
 }
 
@@ -98,7 +98,8 @@ impl Replica {
         self.paced.as_ref()?.iter().filter_map(|member| member.debt.as_ref()?.turn()).max()
     }
 
-    /// The bytes that may be taken from the client queue now. If that is zero, it is drained again in the next turn.
+    /// The bytes that may be taken from the client queue now. If the result is zero, the queue is drained again in the
+    /// next turn.
     pub(super) fn take_turn(&mut self, now: Time) -> usize {
         let Some((at, bytes)) = self.turn() else { return usize::MAX };
         if std::mem::take(&mut self.flow.has_turn) {
@@ -148,7 +149,7 @@ impl Replica {
         self.core.progress(member).expect("only members have a demand").next().prev()
     }
 
-    /// Returns whether it stopped only because the member has had its bytes for this pass.
+    /// Returns whether sending stopped only because the member has had its bytes for this pass.
     fn serve_demand(
         &mut self,
         cx: &mut StepContext,

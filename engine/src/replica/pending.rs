@@ -1,6 +1,6 @@
 //! A replica's requests that wait outside its core. Usually there are none.
 //!
-//! Invariant: each request is in one of these queues, and is resolved when it leaves the last one.
+//! Invariant: each request is in one of these queues, and is resolved when it leaves the last queue.
 
 use crate::group::admin::Timeout;
 use crate::group::queue::{Chunk, ReadChunk};
@@ -17,7 +17,8 @@ use std::collections::VecDeque;
 pub(crate) struct Asked {
     pub(crate) via: Via,
     pub(crate) since: Time,
-    /// No entry of the current term had been handed to apply at that time, so the leader may refuse the request.
+    /// No entry of the current term had been handed to the apply worker when the index was requested, so the leader may
+    /// refuse the request.
     pub(crate) is_early: bool,
     pub(crate) chunk: ReadChunk,
 }
@@ -29,7 +30,7 @@ pub(crate) enum Via {
     Core(u64),
     /// By the leader, under this context. The core does not know of the request.
     Leader(u64),
-    /// By the members' hosts, in the exchange with this number or a later one.
+    /// By the members' hosts, in the exchange with this number or a later exchange.
     Hosts {
         number: u64,
         /// The term in which `confirmed` followed this leader.
@@ -91,7 +92,7 @@ impl PendingRequests {
         self.asked.len() + self.confirmed.len() + self.unasked.len()
     }
 
-    /// The proposals and reads in those chunks.
+    /// The number of proposals and reads in all waiting chunks.
     pub(crate) fn requests(&self) -> usize {
         let reads = self.asked.iter().map(|r| &r.chunk).chain(self.confirmed.iter().map(|r| &r.1)).chain(&self.unasked);
         reads.map(|chunk| chunk.reads.len()).chain(self.parked.iter().map(|chunk| chunk.builder.count())).sum()
@@ -111,7 +112,7 @@ impl PendingRequests {
         self.timeouts.iter().map(|t| t.deadline).fold(earliest, Time::min)
     }
 
-    /// Enforces the deadline of a request that runs elsewhere, and forgets the completed ones.
+    /// Enforces the deadline of a request that runs elsewhere, and forgets the completed requests.
     pub(crate) fn watch(&mut self, timeout: Timeout) {
         self.timeouts.retain(Timeout::is_open);
         self.timeouts.push(timeout);

@@ -33,7 +33,7 @@ impl Replica {
         self.cold.pinned = Some(Box::new(SnapshotMeta { pos, membership: self.core.membership().clone() }));
     }
 
-    /// Queues the capture of a pin, unless a change has done that.
+    /// Queues the capture of a pin, unless a change of the state has queued the capture already.
     pub(crate) fn capture_pin(&mut self, cx: &mut StepContext, pin: Arc<StatePin>) {
         if let Some(meta) = self.cold.pinned.as_deref()
             && pin.begin_capture()
@@ -42,7 +42,7 @@ impl Replica {
         }
     }
 
-    /// Must precede the hand-over of these committed runs.
+    /// Must be called before these committed runs are handed to the apply worker.
     pub(super) fn watch_runs(&mut self, cx: &mut StepContext, runs: &[Run]) {
         let Some(meta) = self.cold.get_mut().and_then(|cold| cold.pinned.take()) else { return };
         let pins = self.shared.pins();

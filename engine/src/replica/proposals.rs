@@ -18,8 +18,8 @@ use std::sync::Arc;
 const DRAIN_BYTES_MAX: usize = 4 << 20;
 
 impl Replica {
-    /// Acts on the ready flags in `reasons`. `take_proposals` is false during a hold, and while the disk is
-    /// behind. Returns whether the replica needs ready handling, which reads that bypass the core do not.
+    /// Acts on the ready flags in `reasons`. `take_proposals` is false during a hold, and while the disk is behind.
+    /// Returns whether the replica needs ready handling. Reads that bypass the core need none.
     pub(crate) fn drain(&mut self, cx: &mut StepContext, now: Time, reasons: u32, take_proposals: bool) -> bool {
         if reasons & reason::MAY_SEND != 0 {
             self.sending.has_turn();
@@ -59,7 +59,7 @@ impl Replica {
             let mut waiting = self.shared.inbox.lock();
             waiting.as_ref().filter(|inbox| !inbox.is_empty())?;
             self.mark_busy();
-            // The client that comes next finds a buffer.
+            // Leave a spare buffer in the queue for the next client.
             std::mem::replace(&mut *waiting, cx.spares.inbox.take())?
         };
         cx.spares.trackers.fill(&mut self.tracker);
@@ -102,7 +102,7 @@ impl Replica {
         }
     }
 
-    /// Requeues chunks ahead of those that arrived meanwhile, or keeps the emptied buffer.
+    /// Requeues chunks ahead of the chunks that arrived meanwhile, or keeps the emptied buffer.
     fn put_back(&mut self, cx: &mut StepContext, mut inbox: Box<Inbox>) {
         if inbox.chunks.is_empty() {
             inbox.chunks.shrink_to_fit();
@@ -129,7 +129,8 @@ impl Replica {
         if count == inbox.chunks.len() { inbox.chunks.clear() } else { drop(inbox.chunks.drain(..count)) }
     }
 
-    /// Proposes, parks or fails the chunk's entries. The caller drops what is left of it, which is too large to move.
+    /// Proposes, parks or fails the chunk's entries. The caller drops the rest of the chunk, which is too large to
+    /// move.
     fn propose(&mut self, now: Time, chunk: &mut Chunk) {
         if chunk.builder.is_empty() {
             return;

@@ -20,7 +20,8 @@ pub(super) struct ReadState {
     next_context: u64,
     /// When to retry the reads that have no read index.
     retry_at: Time,
-    /// The read chunks handed to apply in this incarnation, to match the apply worker's count.
+    /// The number of read chunks handed to the apply worker since the replica started, to match the apply worker's
+    /// count.
     handed: u64,
     /// How many times the timeout has doubled because responses were too slow.
     backoff: u32,
@@ -58,8 +59,8 @@ impl Replica {
         number
     }
 
-    /// Has new reads confirmed. Delegated groups bypass the core: a follower asks its leader, and a leader its members'
-    /// hosts.
+    /// Starts to confirm new reads. Delegated groups bypass the core: a follower asks its leader, and a leader asks its
+    /// members' hosts.
     pub(crate) fn start_reads(&mut self, cx: &mut StepContext, now: Time, chunk: ReadChunk, may_use_lease: bool) {
         cx.spares.pending.fill(&mut self.waiting);
         chunk.reads.measurement().inspect(|measured| measured.start(now));
@@ -93,7 +94,8 @@ impl Replica {
         cx.outbound.push(self.host_of(to), self.config.group, self.history, &message);
     }
 
-    /// Answers a follower's request without the core, if it needs no round. Returns whether it did.
+    /// Answers a follower's request without the core, if the request needs no round of confirmation. Returns whether
+    /// the request was answered.
     pub(crate) fn answer_read(&self, cx: &mut StepContext, follower: ReplicaId, context: u64) -> bool {
         let is_delegated =
             self.core.progress(follower).is_some_and(Progress::is_delegated) && !self.core.is_absent(follower);
@@ -105,13 +107,14 @@ impl Replica {
         index.is_some()
     }
 
-    /// Handles the leader's response to a request that bypassed the core. Returns whether it was one.
+    /// Handles the leader's response to a request that bypassed the core. Returns whether the response belonged to such
+    /// a request.
     pub(crate) fn on_leader_response(&mut self, now: Time, context: u64, index: Option<Index>) -> bool {
         let at = self.waiting.asked.position(|asked| asked.via == Via::Leader(context));
         at.map(|at| self.read_answered(now, at, index)).is_some()
     }
 
-    /// Withdraws those requests after the leader has changed.
+    /// Withdraws the read index requests that bypassed the core, after the leader has changed.
     pub(super) fn withdraw_leader_reads(&mut self) {
         let Some(waiting) = self.waiting.get_mut() else { return };
         while let Some(at) = waiting.asked.position(|asked| matches!(asked.via, Via::Leader(_))) {
@@ -187,7 +190,7 @@ impl Replica {
         has_changed
     }
 
-    /// Records that a quorum has confirmed the reads, which asked for it at `since`.
+    /// Records that a quorum has confirmed the reads. The confirmation was requested at `since`.
     #[inline]
     fn confirm_reads(&mut self, index: Index, since: Time, chunk: ReadChunk) {
         self.core.renew_lease(since);
@@ -206,7 +209,7 @@ impl Replica {
     }
 
     /// Whether an entry of the current term has been handed to apply. A leader serves reads only once it has committed
-    /// one.
+    /// such an entry.
     fn term_has_begun(&self) -> bool {
         self.core.term_at(self.core.handed()) == Some(self.core.term())
     }
@@ -217,12 +220,12 @@ impl Replica {
         self.term_has_begun() && runs.first().is_some_and(is_first)
     }
 
-    /// The read index timeout. Late responses are ignored, so it doubles until they arrive in time.
+    /// The read index timeout. Late responses are ignored, so the timeout doubles until responses arrive in time.
     pub(crate) fn read_timeout_nanos(&self) -> u64 {
         (READ_RETRY_HEARTBEATS * self.heartbeat_nanos()) << self.reads.backoff
     }
 
-    /// Retries the timed-out reads under a new context, which invalidates the old one.
+    /// Retries the timed-out reads under a new context, which invalidates the old context.
     pub(crate) fn give_up_answers(&mut self, now: Time) {
         let timeout = self.read_timeout_nanos();
         while self.waiting.asked.front().is_some_and(|r| r.since.plus_nanos(timeout) <= now) {

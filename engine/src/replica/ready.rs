@@ -23,13 +23,13 @@ impl Replica {
     pub(crate) fn handle_ready(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
         self.sync_suspicions(now, &cx.io.host.peers);
         self.take_applied();
-        // What a follower has left unsettled goes first, so that the run to hand out is the oldest.
+        // First trim the entries that a follower has not freed yet, so that the run to hand out is the oldest.
         self.core.trim();
         self.core.take_output(now, out);
         self.publish_commit();
         self.keep_routes(out);
-        // First, so that a panic further down cannot separate acknowledgements and votes from the writes that they
-        // depend on.
+        // Persist first, so that a panic further down cannot separate acknowledgements and votes from the writes that
+        // they depend on.
         self.persist(cx, now, out);
         let (group, history) = (self.config.group, self.history);
         for message in &mut out.early {
@@ -61,7 +61,8 @@ impl Replica {
         again
     }
 
-    /// Whether none of the state exists that [`Replica::handle_all`] acts on, apart from proposals of the current term.
+    /// Whether the replica has none of the state that [`Replica::handle_all`] acts on, apart from proposals of the
+    /// current term.
     #[inline]
     fn is_plain(&self) -> bool {
         self.waiting.get().is_none()
@@ -89,7 +90,7 @@ impl Replica {
             self.fetch(&cx.io, fetch);
         }
         out.clear();
-        // A busy replica never quiesces, and would come here for good.
+        // A busy replica never quiesces. Without this shrink, it would take this slow path forever.
         self.cold.shrink();
         again
     }

@@ -1,14 +1,15 @@
 //! Carries forwarded proposals across a change of leader, so that a leader transfer fails none.
 //!
 //! During a transfer the leader holds the proposals that reach it, and appends them if the transfer fails. Otherwise it
-//! refuses them as a follower. Their proposer has kept a copy, which it proposes again once an entry of a later term is
-//! committed without them.
+//! refuses them as a follower. The proposer keeps a copy, and proposes the copy again once an entry of a later term is
+//! committed without the proposals.
 //!
-//! The leader also holds them until their turn while a voter catches up, but not so long that they seem lost.
+//! The leader also holds forwarded proposals until their turn while a voter catches up, but not so long that they seem
+//! lost.
 //!
 //! Invariants: a command is applied at most once, because only the leader of the term in which it was forwarded appends
-//! it. A replica's proposals stay in order, because newer ones wait until those of earlier terms are settled, and one
-//! that a newer one has overtaken is not proposed again.
+//! it. A replica's proposals stay in order, because newer proposals wait until the proposals of earlier terms are
+//! settled. A proposal is not proposed again if a newer proposal has overtaken it.
 
 use crate::replica::Replica;
 use crate::replica::proposals::forward_refusal_of;
@@ -17,14 +18,14 @@ use crate::util::NEVER;
 use longboat_raft::{Body, Message, RefusedForward, RefusedReason, Term, Time};
 use std::collections::VecDeque;
 
-/// The most bytes of forwarded entries that a leader holds. Beyond that, or beyond its host's memory
-/// limit, it refuses them as busy during a transfer, and otherwise appends them early.
+/// The most bytes of forwarded entries that a leader holds. Beyond this size, or beyond the host's memory limit, the
+/// leader refuses the entries as busy during a transfer, and otherwise appends them early.
 const HELD_BYTES_MAX: usize = 16 << 20;
 
 /// The forwarded proposals that a leader holds, in order of arrival.
 #[derive(Debug, Default)]
 pub(super) struct HeldForwards {
-    /// Each with its time of arrival and its bytes.
+    /// The held messages, each with its time of arrival and its size in bytes.
     messages: VecDeque<(Time, usize, Message)>,
     bytes: usize,
     charge: QueueCharge,
@@ -85,7 +86,8 @@ impl Replica {
         }
     }
 
-    /// Passes about `bytes_max` and all that is overdue to the core, unless a transfer is in progress.
+    /// Passes about `bytes_max` of held proposals, and all overdue proposals, to the core. Does nothing during a leader
+    /// transfer.
     fn step_held_forwards(&mut self, now: Time, mut bytes_max: usize) {
         if self.cold.held_forwards.is_empty() || self.core.transferee().is_some() {
             return;
@@ -106,7 +108,7 @@ impl Replica {
     }
 
     fn step_forward(&mut self, now: Time, message: Message) {
-        // Not on arrival: the outcome of the check can change while a proposal is held.
+        // Checked now instead of on arrival, because the outcome can change while a proposal is held.
         if let Body::Forward(run) = &message.body
             && (self.refuse_if_leaving(message.from, run)
                 || ((run.has_config() || run.is_control()) && self.refuse_misplaced(message.from, run)))
@@ -133,12 +135,12 @@ impl Replica {
         }
     }
 
-    /// Whether new proposals must wait for those that were forwarded in an earlier term.
+    /// Whether new proposals must wait for the proposals that were forwarded in an earlier term.
     pub(super) fn awaits_term(&self) -> bool {
         self.tracker.get().is_some_and(|tracker| tracker.has_forwarded_before(self.core.term()))
     }
 
-    /// Parks the proposals that the committed `term` has left out, ahead of newer ones.
+    /// Parks the proposals that the committed `term` has left out, ahead of newer proposals.
     pub(super) fn park_outlived(&mut self, term: Term) {
         if self.tracker.has_forwarded_before(term) {
             for mut chunk in self.tracker.take_outlived(term).into_iter().rev() {

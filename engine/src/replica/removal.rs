@@ -1,8 +1,8 @@
 //! The proposals of a replica that leaves its group.
 //!
 //! A removed replica is sent no entry after its removal, so it could not learn the outcome of a proposal there. It
-//! takes no proposal once it knows that it is leaving, and the leader refuses those that it has forwarded too late.
-//! After its removal notice it keeps running until the earlier ones have their results.
+//! takes no proposal once it knows that it is leaving, and the leader refuses the proposals that the replica has
+//! forwarded too late. After its removal notice it keeps running until its earlier proposals have their results.
 
 use crate::replica::Replica;
 use crate::util::NEVER;
@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 
 /// How long a removed replica waits for the leader to commit or refuse its proposals.
 const RESULTS_WAIT_NANOS: u64 = 500_000_000;
-/// The longest that it waits for a state machine that is behind.
+/// The longest time that a removed replica waits for a state machine that is behind.
 const APPLY_WAIT_NANOS: u64 = 20_000_000_000;
 
 /// A replica's notice that it is removed.
@@ -66,7 +66,7 @@ impl Replica {
         let Some(first) = run.entries().next().filter(|_| !run.has_config() && self.core.is_leaving(from)) else {
             return false;
         };
-        // After `NotLeader` the member would wait for a later term, of which it hears nothing.
+        // After `NotLeader` the member would wait for a later term, but a leaving member never hears of that term.
         let (count, reason) = (run.count() as u32, RefusedReason::Busy);
         let body = Body::ForwardRefused { first_sequence: first.sequence, count, reason };
         self.send_admin_message(Message { from: self.config.replica, to: from, term: Term::ZERO, body });

@@ -41,7 +41,7 @@ impl LogRetention {
         self.compacted
     }
 
-    /// Begins a compaction through `to`. Returns false if an earlier one covers it.
+    /// Begins a compaction through `to`. Returns false if an earlier compaction covers `to`.
     pub(super) fn advance(&mut self, to: Index) -> bool {
         let is_new = to > self.compacted;
         self.compacted = self.compacted.max(to);

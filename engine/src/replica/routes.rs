@@ -41,8 +41,8 @@ impl Replica {
         }
     }
 
-    /// Checks a future or former member. One with no known host may use any: this is how a joining replica learns its
-    /// leader's host, whose ID the handshake has verified.
+    /// Checks a future or former member. A member with no known host may send from any host. This is how a joining
+    /// replica learns its leader's host, whose ID the handshake has verified.
     #[cold]
     #[inline(never)]
     fn admit_outsider(&mut self, stores: &PeerStores, host: HostId, message: &Message) -> Result<(), Rejection> {
@@ -81,7 +81,7 @@ impl Replica {
     }
 
     /// A heartbeat commits what its addressee has acknowledged. A fenced member's host may run another replica under
-    /// that ID, which lacks those entries and would take that for an invariant violation.
+    /// that ID. That replica lacks the entries, and would treat the commit index as an invariant violation.
     #[inline]
     pub(crate) fn withhold_commit_from_fenced(&mut self, stores: &PeerStores, message: &mut Message) {
         if let Body::Heartbeat { commit, .. } = &mut message.body
@@ -91,7 +91,8 @@ impl Replica {
         }
     }
 
-    /// Keeps routes to removed members. Must run before `out` is sent, since that notifies them of their removal.
+    /// Keeps routes to removed members. Must run before `out` is sent, since `out` notifies those members of their
+    /// removal.
     pub(crate) fn keep_routes(&mut self, out: &Output) {
         if out.events.iter().any(|event| matches!(event, Event::MembershipChanged { .. })) {
             self.keep_removed_routes();

@@ -36,7 +36,8 @@ pub(crate) struct OpenSplit {
     child_history: History,
     /// The hosts of the child's first voters.
     voters: Vec<HostId>,
-    /// Whether a majority of them has removed the child. Shared with the task that asks them, while there is one.
+    /// Whether a majority of the child's first voters has removed the child. Shared with the task that asks those
+    /// voters, while the task runs.
     is_removed: Arc<AtomicBool>,
     /// The child's local replica, once seen.
     child_replica: Option<Arc<GroupShared>>,
@@ -53,7 +54,7 @@ pub(crate) struct OpenSplit {
 enum Phase {
     Unsettled,
     /// A follower proposes `End` at `forward_at`, in case the leader cannot. `proposed` is the term in which this
-    /// replica last did so as the leader.
+    /// replica last proposed `End` as the leader.
     Settled {
         forward_at: Time,
         proposed: Term,
@@ -77,8 +78,9 @@ impl OpenSplit {
         self.poll_nanos = (self.poll_nanos / 4 * 5).min(heartbeat_nanos.max(FIRST_POLL_NANOS));
     }
 
-    /// Whether the split is accepted, but the published lineage may still lack the child. The apply worker adds it
-    /// after the job that reports the outcome, and both the requester and the check of the next split must see it.
+    /// Whether the split is accepted, but the published lineage may still lack the child. The apply worker adds the
+    /// child after the job that reports the outcome. Both the requester and the check of the next split must see the
+    /// child.
     fn is_unpublished(&self, parent: &GroupShared) -> bool {
         matches!(self.outcome, Some(SplitOutcome::Accepted)) && parent.published.applied() < self.pos.index
     }
@@ -102,7 +104,7 @@ impl OpenSplit {
     }
 
     /// Whether the child was removed before this replica saw it. A tombstone has no origin and may belong to an
-    /// unrelated group, so the other hosts are asked for theirs.
+    /// unrelated group, so the other hosts are asked for their tombstones.
     fn child_was_removed(&self, parent: &GroupShared) -> bool {
         let (host, is_asking) = (&parent.host, Arc::strong_count(&self.is_removed) > 1);
         if !is_asking
@@ -144,8 +146,8 @@ impl Drop for OpenSplit {
 
 /// The log's side.
 impl Replica {
-    /// Why this leader must not append a control entry, if it is a split. The reason travels as that of a membership
-    /// change, and `group::split` translates it.
+    /// Why this leader must not append a control entry, if it is a split. The reason travels as the refusal of a
+    /// membership change, and `group::split` translates it.
     pub(super) fn refuses_split(&self, control: Option<(ControlKind, &[u8])>) -> Option<ChangeError> {
         let (_, body) = control.filter(|(kind, _)| *kind == ControlKind::Split && self.core.role() == Role::Leader)?;
         self.check_split_entry(body).err()
@@ -235,7 +237,8 @@ impl Replica {
         }
     }
 
-    /// Handles a leader's snapshot. It is of a settled split, or precedes one that will be handed to apply again.
+    /// Handles a leader's snapshot. The snapshot either covers a settled split, or precedes a split that will be handed
+    /// to the apply worker again.
     pub(super) fn splits_skipped(&mut self) {
         self.end_splits(|_| true, None);
         for split in self.cold.get_mut().into_iter().flat_map(|cold| &mut cold.splits) {
@@ -309,7 +312,7 @@ impl Replica {
         proposed
     }
 
-    /// Looks at the child of an applied split, and proposes `End` if that is due. Returns whether it did.
+    /// Looks at the child of an applied split, and proposes `End` if `End` is due. Returns whether `End` was proposed.
     fn poll_split(&mut self, now: Time, split: &mut OpenSplit) -> bool {
         split.schedule_poll(now, self.heartbeat_nanos());
         // An outcome that is unknown settles only through the child, which proves that the split was accepted.
@@ -339,7 +342,7 @@ impl Replica {
         true
     }
 
-    /// Starts the first election of a child that was created in `term`, unless one has begun.
+    /// Starts the first election of a child that was created in `term`, unless an election has begun.
     pub(crate) fn campaign_as_child(&mut self, now: Time, term: Term) {
         if self.core.term() == term {
             self.core.campaign(now);

@@ -155,7 +155,7 @@ impl Replica {
             false => view.link.failure().is_none(),
         };
         let is_unheard = core.last_contact(member).is_none();
-        // A host reports a replica that it never had as stopped, too.
+        // A host also reports a replica as stopped if the host never had that replica.
         let is_new =
             core.awaits_added(member) || (leads && is_unheard && core.membership().promotions.contains_key(&member));
         Some(if !is_up || self.has_other_origin(member, host) {
@@ -257,7 +257,7 @@ impl Replica {
             .flatten()
     }
 
-    /// A leader's term, and the end of the shortest log among the voters with state, if that lacks entries.
+    /// A leader's term, and the end of the shortest log among the voters with state, if that log lacks entries.
     pub(crate) fn slowest_voter(&self) -> Option<(Term, Index)> {
         let members = self.core.membership();
         let voters = self.followers().filter(|(id, _)| members.is_voter(*id) && !members.is_witness(*id));
@@ -302,7 +302,7 @@ impl Replica {
 
 /// Wording the causes.
 impl Replica {
-    /// The diagnoses of a problem that was found: one for each member that it concerns, or else one.
+    /// The diagnoses of a problem that was found: one for each member that it concerns, or else a single diagnosis.
     fn diagnose(&self, now: Time, problem: Problem, found: &Findings, view: &mut HostView<'_>) -> Vec<Diagnosis> {
         let (core, members) = (&self.core, self.core.membership());
         let cause = match problem {
@@ -356,7 +356,7 @@ impl Replica {
         vec![Diagnosis::new(problem, cause)]
     }
 
-    /// The usual remedies of outages give a host up, which is wrong for one that responds.
+    /// The usual remedies for an outage give up the host, which is wrong for a host that responds.
     fn remedy<'a>(&self, problem: Problem, outages: impl IntoIterator<Item = &'a Outage>) -> &'static str {
         let fault = outages.into_iter().find_map(|outage| self.shared.host.link_fault(outage.host));
         fault.map_or(problem.remedy(), |fault| fault.remedy())

@@ -77,15 +77,15 @@ impl Local {
 
 #[derive(Debug)]
 struct Forwarded {
-    /// The term of the leader that it was sent to.
+    /// The term of the leader to which the chunk was sent.
     term: Term,
     ticket: Ticket,
     /// The slots before this one were handed to apply.
     next_slot: u32,
     open: u32,
-    /// When to query the leader about it.
+    /// When to query the leader about the chunk.
     ask_at: Time,
-    /// `None` once it is overtaken.
+    /// The copy of the chunk's entries. `None` once a later chunk has overtaken this chunk.
     kept: Option<Kept>,
     /// The kept bytes of all chunks forwarded before this one, counted from an arbitrary start.
     kept_before: usize,
@@ -97,7 +97,7 @@ struct Forwarded {
 #[derive(Debug)]
 pub(crate) struct Kept {
     pub(crate) run: Run,
-    /// Whether they are deletions.
+    /// Whether the entries are deletions.
     pub(crate) deletes: bool,
     pub(crate) charge: QueueCharge,
 }
@@ -107,7 +107,7 @@ impl Forwarded {
         self.kept_before + self.kept.as_ref().map_or(0, |kept| kept.run.encoded_len())
     }
 
-    /// The sequence number after its last one.
+    /// The sequence number after the chunk's last entry.
     fn end(&self) -> u64 {
         self.ticket.first_sequence + u64::from(self.ticket.count)
     }
@@ -204,7 +204,8 @@ impl Tracker {
     }
 
     /// Ends the chunks forwarded before `term`, once an entry of that term is committed. Only the leader of a chunk's
-    /// own term appends it, so it cannot appear later. Returns those that can be proposed again, and fails the others.
+    /// own term appends it, so it cannot appear later. Returns the chunks that can be proposed again, and fails the
+    /// other chunks.
     pub(crate) fn take_outlived(&mut self, term: Term) -> Vec<Chunk> {
         let mut chunks = Vec::new();
         while self.has_forwarded_before(term) {
@@ -234,7 +235,7 @@ impl Tracker {
     }
 
     /// Whether the chunk stays pending despite a refusal: it can go to the next leader, or it is a repeat. A refusal
-    /// names no term, so that of a repeat may concern the earlier attempt.
+    /// names no term, so the refusal of a repeat may concern the earlier attempt.
     pub(crate) fn ignores_refusal(&self, first_sequence: u64, awaits_leader: bool) -> bool {
         let chunk = self.find_forwarded(first_sequence).map(|at| &self.forwarded[at]);
         chunk.is_ok_and(|f| f.is_repeat || (awaits_leader && f.kept.is_some()))
@@ -280,8 +281,8 @@ impl Tracker {
 
     /// Handles a log reset to a snapshot at `through`. The chunks that it covers have an unknown outcome.
     pub fn skipped(&mut self, through: LogPos) {
-        // Chunks are ordered by term but not by index: a truncated chunk may lie far beyond the next one appended. So
-        // each is checked against its own index.
+        // Chunks are ordered by term but not by index: a truncated chunk may lie far beyond the next chunk appended. So
+        // each chunk is checked against its own index.
         while let Some(front) = self.local.front() {
             let is_covered = front.first <= through.index;
             // Terms never decrease along the log, so no entry of an earlier term can follow the snapshot.
@@ -447,7 +448,7 @@ impl Tracker {
         self.local.len() + self.forwarded.len() + self.handed.len()
     }
 
-    /// The number of requests in those chunks.
+    /// The number of requests in the chunks in flight.
     pub(crate) fn requests(&self) -> usize {
         let local = self.local.iter().map(|local| local.ticket.count - local.next_slot);
         let forwarded = self.forwarded.iter().map(|forwarded| forwarded.open);
@@ -463,8 +464,8 @@ impl Tracker {
         }
     }
 
-    /// Extends the deadlines of the reads whose lookups are running, and returns whether there are any. Those that wait
-    /// can be answered elsewhere.
+    /// Extends the deadlines of the reads whose lookups are running, and returns whether there are any. Reads that are
+    /// still waiting can be answered elsewhere.
     pub(crate) fn extend_running_read(&mut self, now: Time) -> bool {
         let mut is_running = false;
         for handed in self.handed.iter_mut() {

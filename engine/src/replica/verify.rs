@@ -4,8 +4,8 @@
 //! it commits, the requesting replica polls the other members until each has given a final answer or the deadline
 //! passes.
 //!
-//! Invariants: a recorded hash is of the state exactly at the check. Only a few are kept, until the group quiesces. A
-//! committed check always yields a report, which lists every member that was not compared.
+//! Invariants: a recorded hash is of the state exactly at the check. Only a few hashes are kept, until the group
+//! quiesces. A committed check always yields a report, which lists every member that was not compared.
 
 use crate::group::admin::Reply;
 use crate::group::client::typed;

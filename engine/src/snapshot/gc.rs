@@ -1,4 +1,4 @@
-//! Deletes snapshot files: obsolete ones, those of removed replicas and, at start-up, orphans of a crash or failed
+//! Deletes snapshot files: obsolete files, the files of removed replicas and, at start-up, orphans of a crash or failed
 //! deletion.
 //!
 //! Invariant: orphan removal keeps the recorded snapshot, and older ones that the log still continues from.
@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The epoch of a replaced replica's marker. No group reaches it, so a replica that outlives a failed import ignores
-/// it.
+/// The epoch of a replaced replica's marker. No group reaches this epoch, so a replica that outlives a failed import
+/// ignores the marker.
 const REPLACED: GroupEpoch = GroupEpoch(u64::MAX);
 
 /// Deletes snapshot files that no record refers to, left by a crash or superseded. Returns the replicas whose
@@ -49,7 +49,7 @@ pub(crate) fn remove_orphans(
         let state = states.get(&group).filter(|s| s.bootstrap.replica == replica && !s.removed);
         // A removed replica's directory is deleted too: a power loss may have restored it.
         let removed = match state {
-            // Any finished one may be the first snapshot of the recovery's epoch, which has no record yet.
+            // Any finished snapshot may be the first snapshot of the recovery's epoch, which has no record yet.
             _ if is_recovering => {
                 store.list(group, replica).and_then(|all| store.remove_orphans(group, replica, &all).map(drop))
             }
@@ -75,7 +75,7 @@ fn may_be_replaced(store: &SnapshotStore, group: GroupId, replica: ReplicaId) ->
     store.distrusts_storage(group, replica, REPLACED).unwrap_or(true)
 }
 
-/// The recorded snapshot, and the older ones that the log continues from.
+/// The recorded snapshot, and the older snapshots that the log continues from.
 fn usable(
     store: &SnapshotStore,
     group: GroupId,
@@ -93,7 +93,7 @@ impl SnapshotIo {
         self.spawn_removal(group, replica, below, None);
     }
 
-    /// Deletes one snapshot. Its name cannot be reused until that is done.
+    /// Deletes one snapshot. Its name cannot be reused until the deletion is done.
     pub(crate) fn remove_one(&self, group: GroupId, replica: ReplicaId, index: Index) {
         self.removing.lock().insert((group, index));
         self.spawn_removal(group, replica, Index::ZERO, Some(index));
@@ -119,7 +119,8 @@ impl SnapshotIo {
         }
     }
 
-    /// Deletes any copy of a lost snapshot that a former leader sent. One being received now is left to the core.
+    /// Deletes any copy of a lost snapshot that a former leader sent. A copy that is being received now is left to the
+    /// core.
     pub(crate) fn remove_copy(&self, group: GroupId, replica: ReplicaId, lost: Index) {
         // Marked first, so that a transfer not seen here sees the mark and waits. A finishing transfer is marked as
         // received before it leaves the list.
@@ -165,7 +166,7 @@ impl SnapshotIo {
     }
 }
 
-/// Removes snapshots: those below an index, or one.
+/// Removes either all snapshots below an index, or a single snapshot.
 struct RemoveJob {
     store: SnapshotStore,
     group: GroupId,
@@ -211,7 +212,7 @@ impl Job for RemoveJob {
             if self.backoff.failed(now) {
                 return JobState::Blocked;
             }
-            // The next start deletes them as orphans.
+            // The next start deletes the files as orphans.
             tracing::warn!(group = %self.group, replica = %self.replica, %error, "cannot delete older snapshots");
         }
         JobState::Done
@@ -239,7 +240,7 @@ impl Job for DeleteJob {
             if self.backoff.failed(now) {
                 return JobState::Blocked;
             }
-            // The next start deletes them as orphans.
+            // The next start deletes the files as orphans.
             tracing::warn!(%group, %replica, %error, "cannot delete the files of a removed replica");
         }
         if self.reply.is_some()

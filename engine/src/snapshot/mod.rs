@@ -107,8 +107,8 @@ impl SnapshotIo {
         self.received.lock().remove(&(group, index))
     }
 
-    /// The lease setting in a snapshot, if that can be read. A replica that is elected while it loads the snapshot
-    /// would otherwise have to wait for the longest possible lease. Blocks on the disk.
+    /// The lease setting in a snapshot, if the snapshot can be read. A replica that is elected while it loads the
+    /// snapshot would otherwise have to wait for the longest possible lease. Blocks on the disk.
     pub(crate) fn lease_nanos(&self, shared: &GroupShared, index: Index) -> Option<u64> {
         let lineage = self.store.open(shared.group, shared.replica, index).and_then(|mut reader| reader.lineage());
         lineage.ok().map(|lineage| lineage.lease_nanos())

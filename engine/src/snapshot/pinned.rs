@@ -1,6 +1,6 @@
 //! Exports the captured state of a [pin](crate::group::pin).
 //!
-//! Such an export is no snapshot request of its replica, so saves and compactions go on beside it. The backup limits
+//! Such an export is not a snapshot request of its replica, so saves and compactions go on beside it. The backup limits
 //! how many exports run.
 
 use crate::group::GroupShared;

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - Raft sees a snapshot only once its files are durable.
-//! - A group has one stream. One with a later term or newer snapshot, or restarted by the same sender, replaces it.
-//!   Chunks of other streams are answered and dropped.
+//! - A group has one stream. A new stream replaces it if the new stream has a later term or a newer snapshot, or is a
+//!   restart by the same sender. Chunks of other streams are answered and dropped.
 //! - A stream is refused or aborted before it takes disk space that other groups need; see [`SpaceFloor`].
 //! - Only jobs call the file system. The poller, which hands over the chunks, must outlast a hung snapshot directory.
 //! - A stream that is idle for `STALL_NANOS` is abandoned.
@@ -33,8 +33,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// How many finished streams are remembered, in case the final acknowledgement is lost.
 const FINISHED_MAX: usize = 64;
-/// The first delay before a stream of unknown size that did not fit is tried again without more free space, in case
-/// the state has shrunk. It is long, because each attempt writes all the space that there is.
+/// The first delay before retrying a stream of unknown size that did not fit. The retry needs no additional free space,
+/// since the state may have shrunk. The delay is long, because each attempt fills all available space.
 const NO_SPACE_RETRY_NANOS: u64 = 30_000_000_000;
 /// The interval between attempts to send an acknowledgement while the lane is down.
 const ACK_RETRY_NANOS: u64 = 10_000_000;
@@ -62,7 +62,7 @@ struct Receive {
     meta: SnapshotMeta,
     /// The announced size; 0 if unknown.
     total: u64,
-    /// Whether there was space for it, or for the stream that it replaced.
+    /// Whether there was disk space for this stream, or for the stream that it replaced.
     is_admitted: AtomicBool,
     chunks: Mutex<Waiting>,
     /// Bytes that are in the file.
@@ -77,7 +77,7 @@ struct Receive {
 struct Waiting {
     chunks: VecDeque<Chunk>,
     bytes: u64,
-    /// Where the last one ends.
+    /// The offset at which the last queued chunk ends.
     end: u64,
 }
 
@@ -224,7 +224,7 @@ impl SnapshotIo {
         self.host.mailboxes.step(worker).command(Command::Deliver { shared, history: key.history, from, message });
     }
 
-    /// Admits a stream if it fits beside the others. Returns the space that it must leave.
+    /// Admits a stream if it fits beside the other streams. Returns the space that it must leave.
     fn admit(&self, group: GroupId, stream: &Receive) -> Option<SpaceFloor> {
         let (now, free, total) = (self.host.clock.now(), self.free_bytes(), stream.total);
         let shortage = self.receives.shortages.lock().current(&group, now);
@@ -264,7 +264,7 @@ impl SnapshotIo {
         meta: SnapshotMeta,
         chunk: &Chunk,
     ) -> Result<(), Reply> {
-        // Raft would reject it, but only after it had used a receive slot and disk space.
+        // Raft would reject the snapshot, but only after the snapshot had used a receive slot and disk space.
         let lives_on = shared.membership().host_of(key.from);
         if lives_on.is_some_and(|host| host != from) {
             self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
@@ -273,7 +273,8 @@ impl SnapshotIo {
         if !is_of_use(&shared, &meta) {
             tracing::debug!(group = %chunk.group, replica = %shared.replica, index = %meta.pos.index, "redundant snapshot refused");
             if !shared.witness {
-                // Raft ignores it too, but reports this replica's progress, which stops the leader from resending it.
+                // Raft ignores the snapshot too, but reports this replica's progress, which stops the leader from
+                // resending it.
                 self.deliver(shared, from, key, chunk.term, meta);
             }
             return Err(ChunkOutcome::Refused.into());
@@ -285,8 +286,8 @@ impl SnapshotIo {
             }
             let place = |term: Term, meta: &SnapshotMeta| (term, meta.pos.index);
             let newer = place(chunk.term, &meta).cmp(&place(old.term, &old.meta));
-            // A sender has one stream per follower, so a higher stream ID ends the old one. A complete stream is kept,
-            // or a slow disk would never finish.
+            // A sender has one stream per follower, so a higher stream ID ends the old stream. A complete stream is
+            // kept, or a slow disk would never finish.
             let again = old.from == from && chunk.stream_id.wrapping_sub(old.stream_id) < u64::MAX / 2;
             let newer = newer.is_gt() || (newer.is_eq() && again && !old.is_whole.load(Ordering::Relaxed));
             if !newer {
@@ -443,7 +444,7 @@ impl ReceiveJob {
             waiting.bytes -= bytes as u64;
             waiting.chunks.pop_front().expect("the queue is not empty")
         };
-        // Streams of unknown size yield to those that were admitted with theirs.
+        // Streams of unknown size yield to streams that were admitted with a known size.
         let (size, promised) = match self.stream.total {
             0 => (chunk.offset + chunk.data.len() as u64, promised_bytes(&self.io.receives.streams.lock())),
             total => (total, 0),

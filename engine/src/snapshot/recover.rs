@@ -1,7 +1,7 @@
 //! Recovers a state machine from a snapshot, with a fallback if that is corrupt.
 //!
 //! The newest intact snapshot is used if the log has all later entries, which are replayed first. If there is none, the
-//! replica requests one from the leader and does not use the state machine until it arrives.
+//! replica requests a snapshot from the leader and does not use the state machine until it arrives.
 //!
 //! Invariant: a state machine is used only when it is at the index that the replica reports.
 

@@ -2,8 +2,8 @@
 //! worker.
 //!
 //! Invariant: no thread that others need waits for an export's volume. An export runs on threads of its own, and is
-//! spooled on this host, so that its replica's part ends before the volume is touched. One that does not fit keeps its
-//! state machine, or its view, until it is written.
+//! spooled on this host, so that its replica's part ends before the volume is touched. An export that does not fit in
+//! the spool keeps its state machine, or its view, until it is written.
 
 use crate::group::GroupShared;
 use crate::group::snapshot::{NotSaved, SaveOutcome, SaveTask, SnapshotOutcome, SnapshotRequest, SyncKind};
@@ -21,8 +21,8 @@ use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-/// The most of an on-disk state machine's export that is spooled. It applies commands meanwhile, and its state may be
-/// too large to write twice.
+/// The most bytes of an on-disk state machine's export that are spooled. The state machine applies commands meanwhile,
+/// and its state may be too large to write twice.
 const ON_DISK_SPOOL_BYTES_MAX: u64 = 256 << 20;
 
 impl SnapshotIo {
@@ -150,7 +150,8 @@ pub(crate) fn content_of(shared: &GroupShared, task: &SaveTask) -> Content {
     if shared.machine.kind() == MachineKind::OnDisk && stays { Content::Metadata } else { Content::Full }
 }
 
-/// Maps a save's error to the request's. A stopping replica reports its own error, so any other stop is a user's abort.
+/// Maps a save's error to the request's error. A stopping replica reports its own error, so any other stop is a user's
+/// abort.
 pub(super) fn failure_of(error: SnapshotError) -> RequestError {
     match error {
         SnapshotError::Stopped => RequestError::SnapshotAborted,

@@ -190,7 +190,7 @@ struct ReceiverBusy {
 #[derive(Clone, Copy, Debug)]
 struct Barrier {
     stream_id: u64,
-    /// The end of the chunks sent before it.
+    /// The end of the chunks sent before the barrier.
     end: u64,
     send_at: Time,
     is_answered: bool,
@@ -207,7 +207,8 @@ struct InFlightChunk {
     start: u64,
     end: u64,
     parts: Vec<Bytes>,
-    /// When it was sent, and the bytes acknowledged by then. `None` once resent, as its round trip is then ambiguous.
+    /// When the chunk was sent, and the bytes acknowledged by then. `None` once resent, as its round trip is then
+    /// ambiguous.
     sent: Option<(Time, u64)>,
 }
 
@@ -220,9 +221,9 @@ struct SendJob {
     source: Source,
     stop: Option<Arc<AtomicBool>>,
     in_flight: VecDeque<InFlightChunk>,
-    /// How many of these were given to the transport.
+    /// How many of the retained chunks were given to the transport.
     given: usize,
-    /// The end of the furthest chunk ever given to it.
+    /// The end of the furthest chunk ever given to the transport.
     sent: u64,
     window: Window,
     barrier: Option<Barrier>,
@@ -403,7 +404,7 @@ impl SendJob {
     /// Sends a barrier when acknowledgements are overdue, and resends the chunks that its reply shows to be lost.
     fn detect_loss(&mut self, now: Time) {
         if self.all_made && self.in_flight.is_empty() && now >= self.resend_at {
-            // The final response may be lost. Any chunk of the stream prompts another.
+            // The final response may be lost. Any chunk of the stream prompts another response.
             self.resend_within(now, RESEND_NANOS);
             self.send_empty(self.stream_id, self.made);
         }

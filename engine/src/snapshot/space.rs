@@ -27,7 +27,7 @@ impl SpaceFloor {
     }
 }
 
-/// Recent failures for lack of space, each with an exponential retry delay. Old ones are forgotten.
+/// Recent failures for lack of space, each with an exponential retry delay. Old failures are forgotten.
 #[derive(Debug)]
 pub(super) struct Shortages<K> {
     first_delay_nanos: u64,

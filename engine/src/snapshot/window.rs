@@ -7,7 +7,7 @@ use crate::config::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_WINDOW_BYTES};
 
 const INITIAL_BYTES: u64 = 128 << 10;
 const BYTES_MIN: u64 = 32 << 10;
-/// Enough to keep both ends busy.
+/// The chunks per window: enough to keep both sender and receiver busy.
 const CHUNKS_PER_WINDOW: u64 = 4;
 /// The queueing time to aim for, in round trips, and its limit.
 const QUEUE_ROUND_TRIPS: u64 = 3;

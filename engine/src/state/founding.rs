@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 
 impl HostShared {
     /// Whether the host is empty, and has neither founded nor joined a cluster. A cluster of an older release may have
-    /// no catalog, so a host that has met a store of such a release waits for nothing until the upgrade is finalized.
+    /// no catalog, so a host that has met a store of such a release does not wait for a catalog until the upgrade is
+    /// finalized.
     pub fn awaits_cluster(&self) -> bool {
         let is_in_older_cluster = || self.finalized_level() < SEATS_LEVEL && self.oldest_store_level() < SEATS_LEVEL;
         !(self.stores.timeline.is_established()
@@ -20,8 +21,8 @@ impl HostShared {
         self.registry.has_begun(|group| !self.factories.is_catalog(group))
     }
 
-    /// Has the host begin groups as release 0.1.4 did, until it knows of a catalog. For simulations, and Longboat's own
-    /// tests.
+    /// Makes the host begin groups as release 0.1.4 did, until it knows of a catalog. For simulations, and Longboat's
+    /// own tests.
     pub fn waive_catalog(&self) {
         self.waives_catalog.store(true, Ordering::SeqCst);
     }

@@ -15,13 +15,15 @@ pub trait ClusterHooks: Send + Sync {
     /// A split has started its child, which may have been removed meanwhile.
     fn child_started(self: Arc<Self>, group: GroupId);
 
-    /// Asks the hosts of a child's first `voters` for its tombstone, and sets `is_removed` if a majority has one.
+    /// Asks the hosts of a child's first `voters` for its tombstone, and sets `is_removed` if a majority has the
+    /// tombstone.
     fn confirm_child_removed(&self, child: GroupId, voters: &[HostId], is_removed: Arc<AtomicBool>);
 
     /// A replica has stopped because it received its removal notice, or in order to be deleted.
     fn replica_removed(self: Arc<Self>, group: GroupId, replica: ReplicaId, epoch: GroupEpoch);
 
-    /// A replica was removed while it waited for its own replacement. `known` is the result, if it can infer one.
+    /// A replica was removed while it waited for its own replacement. `known` is the result, if the replica can infer
+    /// it.
     fn replaced_itself(
         self: Arc<Self>,
         group: GroupId,
@@ -30,7 +32,7 @@ pub trait ClusterHooks: Send + Sync {
         reply: Reply<Changed>,
     );
 
-    /// Has the catalog reserve the ID of a child, and splits it off its parent with this factory and argument.
+    /// Makes the catalog reserve the ID of a child, and splits the child off its parent with this factory and argument.
     ///
     /// # Errors
     /// If an argument is invalid, or the host has closed.

@@ -34,7 +34,7 @@ impl Lifecycle {
         self.failed.load(Ordering::SeqCst)
     }
 
-    /// Why the host has failed, if it has. It is `None` while the host is halted, unless that closes.
+    /// Why the host has failed, if it has. `None` while the host is halted, unless the host is closing.
     pub fn failure(&self) -> Option<String> {
         self.reason.get().filter(|_| self.announced.load(Ordering::SeqCst) || self.is_closing()).cloned()
     }

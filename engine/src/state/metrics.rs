@@ -48,7 +48,7 @@ pub enum Counted {
     SnapshotInstalled,
 }
 
-/// The times of a request. A bare deadline converts to one that is not measured.
+/// The times of a request. A bare deadline converts to the times of an unmeasured request.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestTimes {
     pub(crate) deadline: Time,
@@ -113,12 +113,13 @@ impl Metrics {
         self.recording.store(recording, Ordering::Relaxed);
     }
 
-    /// Sets the latency from which a recorded request is counted and logged as slow. At first none is.
+    /// Sets the latency from which a recorded request is counted and logged as slow. Initially no request counts as
+    /// slow.
     pub fn set_slow_threshold(&self, threshold: Duration) {
         self.slow_nanos.store(u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Whether requests are recorded, and one of this latency is slow.
+    /// Whether requests are recorded, and a request with this latency is slow.
     pub fn is_slow(&self, nanos: u64) -> bool {
         nanos >= self.slow_nanos.load(Ordering::Relaxed) && self.is_recording()
     }
@@ -179,7 +180,7 @@ impl Metrics {
         self.apply.iter().map(|shard| &shard.calls).collect()
     }
 
-    /// The entries that those calls applied.
+    /// The entries applied by all recorded state machine calls.
     pub fn applied_entries(&self) -> u64 {
         self.apply.iter().map(|shard| shard.entries.load(Ordering::Relaxed)).sum()
     }

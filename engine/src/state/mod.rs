@@ -125,7 +125,7 @@ impl HostShared {
         Starts { incarnation: self.config.incarnation, count: self.peers.starts() }
     }
 
-    /// A number that no other moment gives, on this host or another, in this history of the cluster or another.
+    /// A number that is unique across calls, across hosts and across the histories of the cluster.
     pub fn nonce(&self) -> u64 {
         stable_hash([self.config.seed, self.config.incarnation, self.clock.now().0])
     }
@@ -147,7 +147,7 @@ impl HostShared {
         !is_stuck && !self.lifecycle.has_failed() && !self.lifecycle.is_closing()
     }
 
-    /// Sends a command to a worker. If that has exited, the command is dropped, which fails its request.
+    /// Sends a command to a worker. If the worker has exited, the command is dropped, which fails its request.
     pub fn command(&self, worker: usize, command: Command) {
         self.mailboxes.step(worker).command(command);
     }
@@ -192,7 +192,7 @@ impl HostShared {
         catch_unwind(AssertUnwindSafe(work)).map_err(fail).ok()
     }
 
-    /// Calls `log` and emits the event, unless an earlier failure has done that.
+    /// Calls `log` and emits the event, unless an earlier failure has done so already.
     pub(crate) fn stop_serving(&self, reason: &str, log: impl FnOnce()) {
         self.lifecycle.fail(reason);
         let Some(first) = self.lifecycle.announce() else { return };

@@ -1,9 +1,9 @@
 //! Detects state machines that stall on an apply worker. See [`super::snapshots::stalls`] for the snapshot pool.
 //!
 //! The apply queues are checked periodically. A call that lasts for `apply_stall` is *stalled*: its group keeps the
-//! thread, and the worker moves to a spare one (see `mailbox::apply_queue`). Without a spare, the worker's
-//! other groups wait until some call returns. Restarting or removing a stopped replica whose state machine is stalled
-//! fails instead of waiting.
+//! thread, and the worker moves to a spare thread (see `mailbox::apply_queue`). Without a spare, the worker's other
+//! groups wait until some call returns. Restarting or removing a stopped replica whose state machine is stalled fails
+//! instead of waiting.
 //!
 //! A lookup cannot be preempted either, and a scan may take seconds. So a *long lookup* loses its worker in the same
 //! way, but after milliseconds and without a report, unless it goes on to stall. A side lookup delays nothing, so it is
@@ -63,11 +63,12 @@ pub struct StalledMachine {
     pub in_snapshot: bool,
 }
 
-/// A host's stalled state machines, oldest first. Each incarnation of a replica has its own entry and spare thread.
+/// A host's stalled state machines, oldest first. Each start of a replica has its own entry and spare thread.
 #[derive(Debug, Default)]
 pub struct Stalls {
     stalled: Mutex<Vec<(ReplicaKey, StalledMachine)>>,
-    /// The long lookups, each with the start of its current task. Locked while one is reported as stalled or returns.
+    /// The long lookups, each with the start of its current task. Locked while a lookup is reported as stalled or
+    /// returns.
     long_lookups: Mutex<Vec<(ReplicaKey, Time)>>,
     /// A lookup has begun since the last check.
     has_lookups: AtomicBool,
@@ -82,18 +83,18 @@ impl Stalls {
 
     /// Whether any call has stalled, or has a thread to itself.
     pub(crate) fn has_any(&self) -> bool {
-        // In the order of a long lookup's transitions. Workers ask in each round, and must not wait for the logging of
-        // a report.
+        // Checked in the order of a long lookup's transitions. Workers ask in each round, and must not wait while a
+        // report is logged.
         let has_long_lookups = self.long_lookups.try_lock().is_none_or(|lookups| !lookups.is_empty());
         has_long_lookups || !self.stalled.lock().is_empty()
     }
 
-    /// Has [`Stalls::watch_lookups`] unpark the calling thread.
+    /// Makes [`Stalls::watch_lookups`] unpark the calling thread.
     pub(crate) fn attach_watchdog(&self) {
         self.watchdog.get_or_init(std::thread::current);
     }
 
-    /// Called before each lookup. The watchdog checks often only while there are any, so an idle host is not woken.
+    /// Called before each lookup. The watchdog checks often only while there are lookups, so an idle host is not woken.
     pub(crate) fn watch_lookups(&self) {
         if !self.has_lookups.load(Ordering::Relaxed) && !self.has_lookups.swap(true, Ordering::SeqCst) {
             self.watchdog.get().into_iter().for_each(Thread::unpark);
@@ -170,7 +171,7 @@ impl Stalls {
         }
     }
 
-    /// Whether the call's worker waits for it, for lack of a spare.
+    /// Whether the stalled call still blocks its worker, because no spare thread is left.
     fn is_waited_for(&self, who: ReplicaKey) -> bool {
         self.stalled.lock().iter().any(|s| s.0 == who && !s.1.isolated)
     }
@@ -224,8 +225,8 @@ impl StallWatch {
         self.host.stalls.has_lookups.swap(false, Ordering::SeqCst) || self.seen.iter().flatten().any(may_be_long)
     }
 
-    /// Returns the apply workers to replace: those in one call for `apply_stall` or in a long lookup, while spares
-    /// last.
+    /// Returns the apply workers to replace, while spare threads last. A worker is replaced if one call has lasted for
+    /// `apply_stall`, or if it is in a long lookup.
     pub fn look(&mut self, now: Time) -> Vec<(usize, Stalled)> {
         let host = Arc::clone(&self.host);
         host.stalls.review_lookups(&host, now);
@@ -276,7 +277,7 @@ impl StallWatch {
 }
 
 impl ApplyInbox {
-    /// The call that the worker is in, if it is in one.
+    /// The state machine call that the apply worker is executing, if any.
     pub fn call(&self) -> Option<Stalled> {
         self.current().map(|call| Stalled { call })
     }

@@ -1,4 +1,4 @@
-//! Tells a stub for `save`, which writes nothing, from a state that is empty.
+//! Distinguishes a stub `save`, which writes nothing, from the save of a state that is really empty.
 //!
 //! Invariant: a snapshot that the application has not asked for is empty only if its replica can have no state, or
 //! that replica or another replica of its factory has written state since the host opened.

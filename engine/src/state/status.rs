@@ -1,4 +1,4 @@
-//! Asks the step workers for status reports, and adds those of the replicas that are not running.
+//! Asks the step workers for status reports, and adds the reports of the replicas that are not running.
 //!
 //! Invariant: a caller has one request per worker outstanding, so a worker builds one page of summaries per round for
 //! it.
@@ -21,7 +21,7 @@ use std::time::Duration;
 const QUEUED_MAX: u32 = 1024;
 
 impl GroupShared {
-    /// Requests the replica's status. That of a stopped replica is available at once.
+    /// Requests the replica's status. The status of a stopped replica is available at once.
     ///
     /// # Errors
     /// [`RequestError::Busy`] if too many requests are queued.
@@ -72,8 +72,8 @@ impl HostShared {
             .unwrap_or(RequestError::GroupNotFound(group))
     }
 
-    /// Summarizes every replica but the catalog's, by group. A worker has `timeout` for each page, or is not asked if
-    /// that is `None`. The replicas that it does not report are summarized from their published state.
+    /// Summarizes every replica except the catalog's replica, by group. A worker has `timeout` for each page, and is
+    /// not asked if `timeout` is `None`. The replicas that no worker reports are summarized from their published state.
     pub fn group_summaries(&self, timeout: Option<Duration>) -> Vec<GroupSummary> {
         let mut rows = Vec::with_capacity(self.registry.running_count());
         let stalled = timeout.map_or_else(Vec::new, |timeout| self.ask_workers(timeout, &mut rows));
@@ -83,8 +83,8 @@ impl HostShared {
     }
 
     /// Like [`Self::group_summaries`], for a task on the poller, and with the catalog's replica. The workers have
-    /// `budget` for all their pages, and only one that sends none counts as stalled. Also returns the number of
-    /// replicas that they did not get to.
+    /// `budget` for all their pages, and only a worker that sends no page counts as stalled. Also returns the number of
+    /// replicas that the workers did not reach.
     pub async fn summarize(&self, budget: Duration) -> (Vec<GroupSummary>, usize) {
         let mut asked: Vec<_> =
             (0..self.mailboxes.all_step().len()).map(|worker| (worker, 0, self.ask(worker, 0))).collect();
@@ -124,8 +124,8 @@ impl HostShared {
         self.registry.each_failure(|failure| others.push(failure.status.summary));
         others.extend(self.registry.filter_stored(|state| Some(ReplicaStatus::stored(state).summary)));
         if !others.is_empty() {
-            // Stable, so the first row of a group wins: a failed replica is also stored, and any may have stopped
-            // since.
+            // The sort is stable, so the first row of a group wins: a failed replica is also stored, and any replica
+            // may have stopped since.
             rows.append(&mut others);
             rows.sort_by_key(|row| row.group);
         }
@@ -136,7 +136,7 @@ impl HostShared {
         rows
     }
 
-    /// Requests the page of a worker's summaries that begins at `first_slot`, and the first slot of the next.
+    /// Requests the page of a worker's summaries that begins at `first_slot`, and the first slot of the next page.
     fn ask(&self, worker: usize, first_slot: u32) -> Pending<(Vec<GroupSummary>, Option<u32>)> {
         let (pending, reply) = Reply::new(NEVER);
         self.command(worker, Command::Summarize(first_slot, reply));

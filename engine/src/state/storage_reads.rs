@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64};
 
-/// More than the threads that usually run lookups at a time. A busy thread hides the hung read of a thread that shares
-/// its counter.
+/// The number of counters, which exceeds the number of threads that usually run lookups at a time. A busy thread hides
+/// the hung read of a thread that shares its counter.
 const COUNTERS: usize = 128;
-/// A counter has the finished reads in units of this, and the reads in progress in its lower bits.
+/// A counter counts finished reads in multiples of this value, and counts the reads in progress in its lower bits.
 const FINISHED: u64 = 1 << 16;
 /// The CPU time that counts as progress. A thread that only wakes to retry uses less.
 const PROGRESS_CPU_NANOS: u64 = 2_000_000;

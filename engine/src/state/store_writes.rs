@@ -6,8 +6,8 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The counter has the writes that were finished at full speed in units of this, and those in progress in its lower
-/// bits.
+/// The counter counts the writes that finished at full speed in multiples of this value, and counts the writes in
+/// progress in its lower bits.
 const FINISHED: u64 = 1 << 16;
 
 /// The writes of one host's store.
@@ -15,8 +15,8 @@ const FINISHED: u64 = 1 << 16;
 pub struct StoreWrites(AtomicU64);
 
 impl StoreWrites {
-    /// Runs `write`. One that the store throttles is no progress, so a store that is always busy with them has stalled
-    /// too.
+    /// Runs `write`. A throttled write does not count as progress, so a store that is always busy with throttled writes
+    /// counts as stalled too.
     pub fn track<T>(&self, is_throttled: bool, write: impl FnOnce() -> T) -> T {
         self.0.fetch_add(1, Relaxed);
         let result = write();

@@ -19,8 +19,8 @@ impl HostShared {
         self.transport.upgrade()?.peer_level(host)
     }
 
-    /// Checks that `level` is finalized. If it is not, a cluster whose stores were all created at that level
-    /// finalizes it on the spot, even if it has one host. That blocks on the disk once.
+    /// Checks that `level` is finalized. If not, a cluster whose stores were all created at that level finalizes the
+    /// level at once, even if the cluster has one host. Finalizing blocks on the disk once.
     ///
     /// # Errors
     /// [`RequestError::NotFinalized`] if the upgrade must be finalized first.

@@ -32,7 +32,7 @@ pub(crate) struct Vitals {
     pub(crate) store_writes: Arc<StoreWrites>,
     delays_proposals: AtomicBool,
     wants_disk_probe: AtomicBool,
-    /// When the poller's next round is due, or zero before its first.
+    /// When the poller's next round is due, or zero before its first round.
     poll_at: AtomicU64,
     writer_rounds: AtomicU64,
     syncs: AtomicU64,
@@ -41,7 +41,7 @@ pub(crate) struct Vitals {
 }
 
 impl Vitals {
-    /// Records when the poller's next round is due. Only its thread calls this.
+    /// Records when the poller's next round is due. Only the poller's thread calls this.
     pub(crate) fn expect_poll(&self, at: Time) {
         self.poll_at.store(at.0, Relaxed);
     }
@@ -70,7 +70,7 @@ impl Vitals {
         self.delays_proposals.store(delays_proposals, Relaxed);
     }
 
-    /// Counts a round of the log writer. Only its thread calls this.
+    /// Counts a round of the log writer. Only the log writer's thread calls this.
     pub(crate) fn count_writer_round(&self) {
         self.writer_rounds.store(self.writer_rounds() + 1, Relaxed);
     }
@@ -109,7 +109,7 @@ impl Vitals {
         recent[SYNCS_KEPT / 2]
     }
 
-    /// The latency of the fastest of those syncs.
+    /// The latency of the fastest of the recent syncs.
     pub(crate) fn fastest_sync_nanos(&self) -> u64 {
         self.sync_nanos.iter().map(|nanos| nanos.load(Relaxed)).min().unwrap_or(0)
     }
@@ -135,7 +135,7 @@ impl HostShared {
         Arc::clone(&self.vitals.store_writes)
     }
 
-    /// Whether the poller is so late that it counts as stalled. It cannot report that itself.
+    /// Whether the poller is so late that it counts as stalled. The poller cannot report its own stall.
     pub fn has_stalled_poller(&self, now: Time) -> bool {
         let (due, timeout) = (self.vitals.poll_at.load(Relaxed), self.peers.shortest_timeout().unwrap_or(u64::MAX));
         due > 0 && now.nanos_since(Time(due)) > POLLER_STALL_NANOS_MIN.max(timeout / 2) && !self.lifecycle.is_closing()
@@ -146,7 +146,7 @@ impl HostShared {
         self.vitals.snapshot_calls.watch(disk, None)
     }
 
-    /// Identifies the oldest call on `dir` that has not returned, among those of exports and of watched disks.
+    /// Identifies the oldest call on `dir` that has not returned, among the calls of exports and of watched disks.
     pub fn oldest_disk_call(&self, dir: &Path) -> Option<u64> {
         self.vitals.snapshot_calls.oldest_at(dir)
     }

@@ -41,9 +41,11 @@ named_enum! {
         Lagging = "lagging",
         /// The host has stopped serving.
         Failed = "failed",
-        /// A call in its snapshot directory does not return, or did not a moment ago. Its log may still work.
+        /// A call in the host's snapshot directory is stalled, or was stalled a moment ago. The host's log may still
+        /// work.
         SnapshotsStalled = "snapshots_stalled",
-        /// The RocksDB of its range store stops or throttles writes, or did a moment ago. Its log may still work.
+        /// The RocksDB of the host's range store stops or throttles writes, or did so a moment ago. The host's log may
+        /// still work.
         StoreStalled = "store_stalled",
     }
 }
@@ -96,7 +98,7 @@ impl HostHealth {
 }
 
 impl HealthCause {
-    /// What an operator can do about it. The text may change between releases.
+    /// What an operator can do about this state of health. The text may change between releases.
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::Draining => "restart it, or run `longboat drain --undo` there",
@@ -152,11 +154,12 @@ impl TryFrom<Fields> for HostHealth {
     }
 }
 
-/// A slow disk syncs at least this slowly, and this many times slower than its peers. Both are halved once it is slow.
+/// A slow disk syncs at least this slowly, and this many times slower than its peers. Both thresholds are halved once
+/// the disk counts as slow.
 const SLOW_SYNC_NANOS: u64 = 100_000_000;
 const SLOW_FACTOR: u64 = 4;
 
-/// Whether a disk that syncs in `nanos` looks slow beside one that syncs in `other_nanos`.
+/// Whether a disk that syncs in `nanos` looks slow compared with a disk that syncs in `other_nanos`.
 pub(crate) fn looks_slow(nanos: u64, other_nanos: u64) -> bool {
     nanos >= SLOW_SYNC_NANOS.max(other_nanos.saturating_mul(SLOW_FACTOR))
 }

@@ -1,7 +1,7 @@
 //! Status reports: what a replica is doing, how its followers are, and what is wrong.
 //!
 //! This module has their types. A step worker builds the reports of its running replicas (`replica::status`), and
-//! `group::status` those of replicas that no worker answers for.
+//! `group::status` builds the reports of all other replicas.
 //!
 //! Invariant: a report only reads a replica. It sends no message and wakes no quiesced group.
 
@@ -91,18 +91,18 @@ pub struct FollowerStatus {
     /// The member's host.
     #[serde(serialize_with = "number")]
     pub host: HostId,
-    /// Whether it is a voter, a non-voting member or a witness.
+    /// Whether the member is a voter, a non-voting member or a witness.
     #[serde(serialize_with = "kind")]
     pub kind: ReplicaKind,
-    /// How replication to it is going.
+    /// How replication to the member is going.
     pub state: FollowerState,
-    /// The last index that it has acknowledged to this leader, or 0 if it has acknowledged none.
+    /// The last index that the member has acknowledged to this leader, or 0 if it has acknowledged none.
     #[serde(serialize_with = "number")]
     pub match_index: Index,
     /// The number of entries in the leader's log after `match_index`.
     pub lag: u64,
-    /// The time since it was last heard, or `None` if it has never answered this leader. Its host's heartbeats count
-    /// while they stand for the group's. Serializes as `last_contact_ms`.
+    /// The time since the member was last heard from, or `None` if it has never answered this leader. Its host's
+    /// heartbeats count while they replace the group's own heartbeats. Serializes as `last_contact_ms`.
     #[serde(rename = "last_contact_ms", serialize_with = "millis")]
     pub last_contact: Option<Duration>,
 }
@@ -175,7 +175,7 @@ named_enum! {
         Stopped = "stopped",
         /// The member or its host does not respond.
         Unreachable = "unreachable",
-        /// No address is known for its host.
+        /// No address is known for the member's host.
         NoAddress = "no_address",
         /// The member's host has lost the data directory that held the member, so the member's messages are ignored.
         Fenced = "fenced",

@@ -81,7 +81,7 @@ impl Problem {
         }
     }
 
-    /// The usual remedy. A [`Diagnosis`] may have a more specific one.
+    /// The usual remedy. A [`Diagnosis`] may have a more specific remedy.
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::HostFailed => {
@@ -154,7 +154,7 @@ impl Problem {
 pub struct Diagnosis {
     /// The kind of problem.
     pub problem: Problem,
-    /// The other member that it concerns, if it concerns one.
+    /// The other member that the problem concerns, if any.
     #[serde(serialize_with = "optional_number")]
     pub member: Option<ReplicaId>,
     /// The host of `member`.
@@ -162,7 +162,7 @@ pub struct Diagnosis {
     pub host: Option<HostId>,
     /// What is wrong, with the IDs and values. It may quote a state machine's or a peer's error.
     pub cause: String,
-    /// What to do about it.
+    /// What to do about the problem.
     pub remedy: &'static str,
 }
 

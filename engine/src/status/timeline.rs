@@ -12,7 +12,7 @@ use std::fmt;
 pub struct TimelineId(pub(crate) u64);
 
 impl TimelineId {
-    /// The timeline of a cluster that no restore has given another.
+    /// The timeline of a cluster that was never restored offline.
     pub const ZERO: Self = Self(0);
 
     /// The ID as a number.
@@ -61,7 +61,7 @@ pub struct TimelineProblem {
     pub host: HostId,
     /// What is wrong.
     pub cause: String,
-    /// What to do about it.
+    /// What to do about the problem.
     pub remedy: String,
 }
 
@@ -71,7 +71,7 @@ impl fmt::Display for TimelineProblem {
     }
 }
 
-/// A host's timeline, and the peers that are on another.
+/// A host's timeline, and the peers that are on another timeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TimelineStatus {
@@ -79,9 +79,9 @@ pub struct TimelineStatus {
     pub id: Option<TimelineId>,
     /// Whether the host serves.
     pub state: TimelineState,
-    /// Why it does not.
+    /// Why the host does not serve.
     pub problem: Option<TimelineProblem>,
-    /// The peers with which it exchanges nothing, sorted.
+    /// The peers with which the host exchanges nothing, sorted.
     pub refused: Vec<TimelineProblem>,
 }
 

@@ -19,9 +19,11 @@ use crate::util::SlotRef;
 use longboat_raft::{Time, sometimes};
 use std::collections::VecDeque;
 
-/// The reviews per `backlog_nanos_max`, and the late ones that start refusals.
+/// The number of reviews per `backlog_nanos_max`. It is also the number of late reviews after which requests are
+/// refused.
 const REVIEWS: u8 = 3;
-/// A replica is catching up if its backlog shrinks by more than its progress divided by this. Less may be noise.
+/// A replica is catching up if its backlog shrinks by more than its progress divided by this number. A smaller decrease
+/// may be noise.
 const SPARE_SHARE: u32 = 8;
 /// The most reviews in one round.
 const REVIEWS_PER_ROUND: usize = 256;
@@ -47,7 +49,7 @@ struct Watch {
     finished: u32,
     /// The replica's unfinished requests at the last review, or zero.
     unfinished: usize,
-    /// The moving average of the requests that it finishes per `backlog_nanos_max`.
+    /// The moving average of the requests that the replica finishes per `backlog_nanos_max`.
     capacity: Option<f32>,
     state: State,
 }

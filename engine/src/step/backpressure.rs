@@ -109,7 +109,8 @@ impl Backpressure {
         }
     }
 
-    /// Updates the host's total, evicts while that is over the cache budget, and lets replicas accept appends again.
+    /// Updates the host's total, evicts while the total is over the cache budget, and lets replicas accept appends
+    /// again.
     pub(super) fn end_round(&mut self, now: Time, budgets: &Budgets, table: &mut ReplicaTable) {
         self.publish_memory(budgets);
         let memory = budgets.memory();

@@ -10,7 +10,7 @@ use longboat_raft::{Index, Time};
 
 /// Proposals to fewer groups in one round cause no wait.
 const GROUPS_MIN: usize = 128;
-/// The longest wait, in durations of that round and absolutely.
+/// The longest wait, both as a multiple of the proposing round's duration and as an absolute time.
 const WAIT_ROUNDS_MAX: u64 = 16;
 const WAIT_NANOS_MAX: u64 = 30_000_000;
 
@@ -18,7 +18,8 @@ const WAIT_NANOS_MAX: u64 = 30_000_000;
 #[derive(Debug, Default)]
 pub(super) struct Convoy {
     groups: usize,
-    /// The last one's replica and index. Messages and writes keep their order, so it stands for all.
+    /// The replica and index of the last proposal. Messages and writes keep their order, so the last proposal stands
+    /// for all proposals.
     last: Option<(SlotRef, Index)>,
     until: Option<Time>,
 }

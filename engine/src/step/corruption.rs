@@ -1,13 +1,13 @@
 //! Handles cold read results, including committed entries that turn out to be corrupt.
 //!
 //! The store verifies its journal on open and quarantines groups with corrupt frames, but reads checkpointed entries
-//! only on demand. Those are committed, and the term, vote and log extent are stored elsewhere, so the replica has
-//! broken no promise and keeps voting and acknowledging.
+//! only on demand. Checkpointed entries are committed, and the term, vote and log extent are stored elsewhere, so the
+//! replica has broken no promise and keeps voting and acknowledging.
 //!
-//! - A follower that needs the entry is sent a snapshot covering it. An in-memory state machine saves one if necessary,
-//!   so its own restart no longer needs the entry either.
-//! - If the local state machine needs it, the replica stops campaigning and serving, and requests a snapshot from the
-//!   leader. If no other member can lead, it stops.
+//! - A follower that needs the entry is sent a snapshot covering it. An in-memory state machine saves a snapshot if
+//!   necessary, so its own restart no longer needs the entry either.
+//! - If the local state machine needs the entry, the replica stops campaigning and serving, and requests a snapshot
+//!   from the leader. If no other member can lead, the replica stops.
 //!
 //! Nothing is persisted about the corruption, which remains until the log is compacted past it.
 

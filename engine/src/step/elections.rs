@@ -1,9 +1,11 @@
-//! Bounds the elections that a step worker has in flight, so that they cannot overload the hosts and cause more.
+//! Bounds the elections that a step worker has in flight, so that they cannot overload the hosts and cause more
+//! elections.
 //!
-//! A replica whose election timeout has passed queues for a permit. It keeps the permit until it follows a leader, or
-//! leads and has heard from every member, or for a quarter of its election timeout. So elections go as fast as the
-//! slowest peer answers, and groups without a quorum retry at a fixed rate however many there are. Replicas with a
-//! waiting request get most permits, but not all: their campaigns may fail forever.
+//! A replica whose election timeout has passed queues for a permit. The replica keeps the permit until it follows a
+//! leader, or until it leads and has heard from every member. The permit lasts at most a quarter of the election
+//! timeout. So elections go as fast as the slowest peer answers, and groups without a quorum retry at a fixed rate
+//! however many there are. Replicas with a waiting request get most permits, but not all: their campaigns may fail
+//! forever.
 //!
 //! A replica is *deferred* if its quorum is on suspected hosts, or several campaigns have found no leader. It still
 //! campaigns, but after all others, and leaves a quarter of the permits free for them. Deferred replicas are examined
@@ -40,7 +42,7 @@ pub(super) struct Elections {
     outdated: usize,
     /// The permits given so far. Wraps.
     turn: u32,
-    /// The holders of the permits, and until when.
+    /// The holders of the permits, each with the time at which its permit expires.
     running: Vec<(SlotRef, Time)>,
 }
 
@@ -179,7 +181,7 @@ impl Elections {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     Start,
-    /// Start only if a quorum may be reachable. Its hosts may have become suspected while the replica waited.
+    /// Start only if a quorum may be reachable. The quorum's hosts may have become suspected while the replica waited.
     StartIfReachable,
     Requeue,
 }

@@ -1,7 +1,7 @@
 //! Handles messages from another *history* of a group: another epoch, which each import starts, or another origin.
 //!
 //! Invariants: such a message reaches no core. A replica changes its history only while it has no members and hence no
-//! log, and records the new one before it writes or promises anything in it.
+//! log, and records the new history before it writes or promises anything in it.
 
 use crate::events::ReplicaEvent;
 use crate::step::StepWorker;
@@ -13,8 +13,8 @@ use std::sync::Arc;
 impl StepWorker {
     /// Handles a message whose history is not exactly the replica's. Returns whether to step it anyway.
     ///
-    /// A joining replica cannot know its group's history, so it adopts that of the members that contact it. The history
-    /// is fixed once a snapshot brings it members. It keeps its term and vote, which only restrict it.
+    /// A joining replica cannot know its group's history, so it adopts the history of the members that contact it. The
+    /// history is fixed once a snapshot brings it members. It keeps its term and vote, which only restrict it.
     pub(super) fn on_other_history(
         &mut self,
         now: Time,

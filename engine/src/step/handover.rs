@@ -1,7 +1,8 @@
 //! Moves a step worker's leaders to other hosts at a bounded rate: because this host is not fit, or to balance leaders.
 //!
-//! A *pass* visits every replica once. On a host that sheds its leaders it offers each to its successors in turn, and
-//! is repeated while leaders remain. For balancing it offers leaders until the plan is met.
+//! A *pass* visits every replica once. On a host that sheds its leaders, a pass offers each leadership to the
+//! successors in turn, and is repeated while leaders remain. For balancing, a pass offers leaders until the plan is
+//! met.
 //!
 //! Invariants: a pass wakes only the groups that it tries to move. Without a reason there is no pass and no deadline.
 
@@ -32,12 +33,12 @@ pub(super) struct Handover {
     health: HostHealth,
     leaders: usize,
     pass: Option<Pass>,
-    /// When the next pass starts, once the current one has ended.
+    /// When the next pass starts, once the current pass has ended.
     next_pass: Option<Time>,
     /// The next slot to visit. It outlasts a pass, so that balancing does not always pick the same groups.
     cursor: u32,
     attempts: Vec<Attempt>,
-    /// The leaders that were offered to each host since this one's health changed.
+    /// The leaders that were offered to each host since this host's health changed.
     offered: BTreeMap<HostId, u64>,
 }
 

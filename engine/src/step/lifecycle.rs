@@ -15,8 +15,8 @@ use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The most extra ready passes on stop. Each advances the few pending requests by one entry, and no new ones are
-/// accepted.
+/// The most extra ready passes on stop. Each pass advances the few pending requests by one entry, and no new requests
+/// are accepted.
 const STOP_PASSES_MAX: usize = 64;
 
 impl StepWorker {
@@ -66,7 +66,7 @@ impl StepWorker {
         }
     }
 
-    /// Unloads a replica. Queued requests were not applied; those in flight may have been.
+    /// Unloads a replica. Queued requests were not applied; requests in flight may have been applied.
     pub(super) fn unload(&mut self, slot: u32, queued: &RequestError, under_way: &RequestError) {
         let Some(mut replica) = self.table.remove(slot) else { return };
         self.host.note_last_contact(&replica.shared);

@@ -34,7 +34,7 @@ enum WakeReason {
     Restarted(HostId),
     /// A member's host is suspected or reachable again. Ready handling tells the core.
     Member,
-    /// A peer disagrees about its state.
+    /// A peer disagrees about the replica's state.
     Differs,
     /// A member has stopped, as of this start count.
     Gone(ReplicaId, Starts),
@@ -91,7 +91,7 @@ impl Queue {
 pub(super) struct Wakeups {
     index: LivenessIndex,
     queue: Queue,
-    /// When the next ones may be woken.
+    /// When the next replicas may be woken.
     at: Time,
 }
 
@@ -219,7 +219,7 @@ impl StepWorker {
         self.cx.outbound.send_to_host(to, &HostMessage::Quiesced(side, list));
     }
 
-    /// Compares a peer's quiesced groups with the local ones, and wakes those that differ on both hosts.
+    /// Compares a peer's quiesced groups with the local groups, and wakes the differing groups on both hosts.
     fn check(&mut self, from: HostId, side: Side, list: &[QuiescedGroup]) {
         let mut differing: Vec<GroupId> = Vec::new();
         for theirs in list {

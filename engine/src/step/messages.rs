@@ -23,7 +23,7 @@ pub(super) struct Inbound {
     /// Each frame with the time at which it was taken from the mailbox.
     control: VecDeque<(Time, InFrame)>,
     bulk: VecDeque<(Time, InFrame)>,
-    /// The buffer that is swapped with the mailbox's.
+    /// The buffer that is swapped with the mailbox's buffer.
     taken: Vec<InFrame>,
     /// The places for decoded messages whose replicas are being prefetched. Empty between frames.
     ahead: Option<Box<[Option<wire::Incoming>; PREFETCH_AHEAD]>>,
@@ -68,8 +68,8 @@ impl StepWorker {
         !self.inbound.is_empty()
     }
 
-    /// Steps a lane's frames until `nanos` after the round began, and at least one: a flood on one lane slows the other
-    /// down, and never stops it.
+    /// Steps a lane's frames until `nanos` after the round began. At least one frame is stepped, so a flood on one lane
+    /// slows the other lane down but never stops it.
     fn step_lane(&mut self, now: Time, lane: Lane, nanos: u64) {
         while let Some(frame) = self.inbound.pop(lane) {
             self.inbox().frame_done(&frame);
@@ -163,7 +163,7 @@ impl StepWorker {
             _ => {}
         }
         match message.body {
-            // The candidate may have noticed the leader's failure before this replica's turn to be told.
+            // The candidate may have noticed the leader's failure before this replica was told of that failure.
             Body::RequestVote { .. } => replica.sync_suspicions(now, &self.host.peers),
             Body::Forward(ref run)
                 if run.has_config()

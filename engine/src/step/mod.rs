@@ -64,10 +64,11 @@ const READY_PASSES_MAX: usize = 3;
 /// about as long as writing a block.
 const WRITE_FIRST_BYTES: u64 = 64 << 10;
 
-/// The most commands run in one round. Starting 100,000 replicas in one would silence the host for a second.
+/// The most commands run in one round. Starting 100,000 replicas in one round would silence the host for a second.
 const COMMANDS_PER_ROUND: usize = 512;
-/// The most replicas whose client queues are drained in one round, and the same while received frames are left over. An
-/// overloaded host thus finishes the requests in progress first, while new ones wait and form larger batches.
+/// The most replicas whose client queues are drained in one round, and the corresponding limit while received frames
+/// are left over. An overloaded host thus finishes the requests in progress first, while new requests wait and form
+/// larger batches.
 const DRAINS_PER_ROUND: usize = 1024;
 const DRAINS_PER_ROUND_BEHIND: usize = 64;
 
@@ -77,7 +78,7 @@ pub struct StepWorker {
     host: Arc<HostShared>,
     /// Started replicas, each announced by a `Command::Start`.
     arrivals: Receiver<Box<Replica>>,
-    /// The requests of clients to its groups, which may be on other hosts.
+    /// The requests of clients to the worker's groups, which may be on other hosts.
     client_jobs: Runner,
     table: ReplicaTable,
     timers: Timers,
@@ -257,7 +258,7 @@ impl StepWorker {
     fn run_commands(&mut self, now: Time) {
         for command in self.inbox().take_commands() {
             match command {
-                // Behind 100,000 starts it would time out, and report a busy worker as stalled.
+                // Queued behind 100,000 starts, the request would time out and report a busy worker as stalled.
                 Command::Summarize(..) => self.run_command(now, command),
                 _ => self.commands.push_back(command),
             }
@@ -313,7 +314,8 @@ impl StepWorker {
         if needs_ready { self.table.activate(at.slot) } else { self.serve_reads(now, at.slot) }
     }
 
-    /// Hands confirmed reads to apply. If the core has output, such as a snapshot to install, they follow that output.
+    /// Hands confirmed reads to apply. If the core has output, such as a snapshot to install, the reads follow that
+    /// output.
     #[inline]
     fn serve_reads(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
@@ -326,7 +328,7 @@ impl StepWorker {
         self.timers.wheel.schedule(slot, replica.deadline());
     }
 
-    /// Handles the output of every active replica. One that becomes active again, for example by proposing parked
+    /// Handles the output of every active replica. A replica that becomes active again, for example by proposing parked
     /// chunks to a new leader, gets another pass.
     fn handle_active(&mut self, now: Time) {
         let mut active = std::mem::take(&mut self.slots);
@@ -388,7 +390,8 @@ impl StepWorker {
         }
     }
 
-    /// Runs the deferred work of the replicas that have no ready handling left. That of an unloaded replica is dropped.
+    /// Runs the deferred work of the replicas that have no ready handling left. The deferred work of an unloaded
+    /// replica is dropped.
     fn run_deferred(&mut self) {
         for (at, work) in self.cx.take_deferred() {
             if self.table.replica_at(at).is_none() {
@@ -414,8 +417,8 @@ impl StepWorker {
         self.cx.outbound.wake_queued(now, &self.host);
         // A closing host has no later round in which to send delayed messages.
         let now = if self.host.lifecycle.is_closing() { NEVER } else { now };
-        // A large batch is written while it is being sent. For a small one the network round trip takes longer, so it
-        // starts first.
+        // A large batch is written while it is being sent. For a small batch the network round trip takes longer than
+        // the write, so sending starts first.
         if self.cx.pipeline.open_bytes() >= WRITE_FIRST_BYTES {
             self.cx.pipeline.seal(&self.host.budgets);
         }

@@ -6,7 +6,7 @@ use longboat_raft::Time;
 use longboat_rsm::RequestError;
 
 impl StepWorker {
-    /// Does what the start of a new replica has left out.
+    /// Performs the steps that the start of an unseated replica has skipped.
     pub(super) fn seat(&mut self, slot: u32, snapshot: Option<SnapshotRecord>) {
         self.table.seat(slot);
         // The replica's peers may have been told that it is not running.

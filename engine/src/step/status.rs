@@ -1,8 +1,8 @@
 //! Answers status requests, and checks a worker's replicas for problems to log.
 //!
 //! Every problem begins with some activity of its replica. So a check examines only the replicas that were active since
-//! the last one, or had a problem in it, and healthy idle groups cost nothing. Checks set no deadline: they run in the
-//! rounds that a worker thread makes anyway, at least twice a second.
+//! the last check, or had a problem in that check. Healthy idle groups cost nothing. Checks set no deadline: they run
+//! in the rounds that a worker thread makes anyway, at least twice a second.
 //!
 //! Invariants: nothing here activates a replica. A round examines a bounded number of replicas per check or request.
 
@@ -25,9 +25,9 @@ const PAGE_REPLICAS: u32 = 1024;
 const CHECK_NANOS: u64 = 2_000_000_000;
 /// The pause after a check for each replica that it examined: about a hundred times the cost.
 const PAUSE_NANOS_PER_REPLICA: u64 = 50_000;
-/// The election timeouts for which a problem must last before it is logged, so that an ordinary failover is not.
+/// The election timeouts for which a problem must last before it is logged, so that an ordinary failover is not logged.
 const GRACE_TIMEOUTS: u64 = 2;
-/// How long a voter may lack entries and take none, before its group counts as under-replicated.
+/// How long a voter may lack entries and receive no entries, before its group counts as under-replicated.
 const STUCK_NANOS: u64 = 10_000_000_000;
 
 /// What the checks remember of a slot. It fits the slot's padding.

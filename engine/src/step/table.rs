@@ -91,7 +91,7 @@ impl ReplicaTable {
         self.by_group.get(&group).copied()
     }
 
-    /// The slot of this incarnation of the replica, and not of a later one.
+    /// The slot of this start of the replica. A later start does not match.
     pub(super) fn slot_of(&self, shared: &Arc<GroupShared>) -> Option<u32> {
         let slot = self.find(shared.group).or_else(|| self.unseated.get(&shared.group).copied());
         slot.filter(|&slot| self.get(slot).is_some_and(|r| Arc::ptr_eq(&r.shared, shared)))

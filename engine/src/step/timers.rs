@@ -16,15 +16,15 @@ use std::collections::VecDeque;
 const EXPIRED_PER_ROUND: usize = 1024;
 /// The interval between timers that may wait, in nanoseconds: 8,000 a second take a few percent of a core.
 const PACE_NANOS: u64 = 125_000;
-/// The unused time that such timers may catch up on, in nanoseconds: a burst of 256.
+/// The unused time that the rate-limited timers may catch up on, in nanoseconds: a burst of 256.
 const BURST_NANOS: u64 = 256 * PACE_NANOS;
-/// How many of them a worker wakes for, so that they share frames.
+/// The number of rate-limited timers that a worker handles per wake-up, so that they share frames.
 const PACED_BATCH: u64 = 32;
 
 pub(super) struct Timers {
     pub(super) wheel: TimingWheel,
     expired: Vec<u32>,
-    /// Replicas that wait to probe for a lost message, and those that wait to quiesce, which is less urgent.
+    /// Replicas that wait to probe for a lost message, and replicas that wait to quiesce, which is less urgent.
     probes: VecDeque<SlotRef>,
     idle: VecDeque<SlotRef>,
     /// The time up to which the rate has been used.

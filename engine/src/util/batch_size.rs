@@ -17,7 +17,7 @@ const UNIT_NANOS: u64 = 1 << 17;
 #[derive(Debug)]
 pub(crate) struct BatchSize {
     entries_max: AtomicU16,
-    /// The duration of the fastest batch since, and including, the last one with a single entry.
+    /// The duration of the fastest batch since, and including, the last batch with a single entry.
     fixed_units: AtomicU16,
 }
 

@@ -7,8 +7,9 @@
 //! Under a memory limit, the allocator is also trimmed whenever the process has grown near it. Each thread's heap keeps
 //! the most that it has ever held, so together they can take several times what is in use.
 //!
-//! Invariant: apart from that limit, a trim runs once each time that many replicas have quiesced and most of the host's
-//! are, or many have been removed. The slow part runs on the pool.
+//! Invariant: apart from that limit, a trim runs once per trigger. One trigger is that many replicas have quiesced and
+//! most of the host's replicas are quiesced. The other trigger is that many replicas have been removed. The slow part
+//! runs on the pool.
 
 use longboat_io::{Job, JobState, Spawner, heap};
 use longboat_raft::Time;
@@ -39,7 +40,7 @@ pub(crate) struct HeapTrim {
     called: bool,
     /// The number of quiesced replicas at the last check.
     seen: u64,
-    /// How many of them an earlier trim has covered.
+    /// How many of the quiesced replicas an earlier trim has covered.
     done_for: u64,
     /// Like `seen` and `done_for`, but for removals.
     removals_seen: u64,
@@ -74,7 +75,8 @@ impl HeapTrim {
         }
     }
 
-    /// Whether the process has over half of its limit, and a sixteenth of it more than after the last trim.
+    /// Whether the process uses over half of its memory limit, and has grown by a sixteenth of the limit since the last
+    /// trim.
     fn has_grown(&mut self, resident: u64, limit: u64) -> bool {
         let has_grown = resident > (limit / 2).max(self.resident_floor + limit / 16);
         self.resident_floor = if has_grown { resident } else { resident.min(self.resident_floor) };

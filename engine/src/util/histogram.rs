@@ -20,7 +20,7 @@ pub struct Histogram {
 /// The contents of some histograms at one time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HistogramTotals {
-    /// The samples in each bucket, without those in lower ones.
+    /// The samples in each bucket, without the samples in lower buckets.
     pub buckets: [u64; BUCKETS],
     /// The sum of all samples.
     pub sum_micros: u64,

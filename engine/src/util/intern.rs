@@ -1,6 +1,6 @@
 //! Interns values that many replicas of a host have in common.
 //!
-//! Invariants: the returned value equals the given one. Unused entries last only until the next sweep.
+//! Invariants: the returned value equals the given value. Unused entries last only until the next sweep.
 
 use ahash::{AHashMap, RandomState};
 use longboat_raft::{CoreConfig, Membership};
@@ -30,7 +30,7 @@ impl Interner {
     }
 }
 
-/// Values by hash. On a collision the newer one wins, and the older is simply no longer shared.
+/// Values by hash. On a collision the newer value wins, and the older value is simply no longer shared.
 #[derive(Debug)]
 struct Table<T>(Mutex<(AHashMap<u64, Weak<T>>, usize)>, RandomState);
 

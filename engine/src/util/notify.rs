@@ -1,7 +1,7 @@
 //! Wakes a worker's thread, once and only if it sleeps.
 //!
-//! Invariant: a round sees any notification made before it began. One made during a round makes the next `park` return
-//! immediately.
+//! Invariant: a round sees any notification made before it began. A notification made during a round makes the next
+//! `park` return immediately.
 
 use crate::util::sync::{AtomicBool, AtomicU64, Mutex, Ordering, Thread, current, park_timeout};
 use longboat_raft::plant;
@@ -33,8 +33,8 @@ impl Notifier {
         Arc::new(Self::default())
     }
 
-    /// Attaches the calling thread, replacing any earlier one. With a transport, it waits on sockets instead of
-    /// parking.
+    /// Attaches the calling thread, replacing any earlier thread. With a transport, the thread waits on sockets instead
+    /// of parking.
     pub fn attach(&self, transport: Option<Arc<dyn Transport>>) {
         *self.thread.lock() = Some(current());
         if let Some(transport) = transport {
@@ -67,7 +67,7 @@ impl Notifier {
         left
     }
 
-    /// How often its thread was woken, by others or by sockets.
+    /// How often the attached thread was woken, by other threads or by sockets.
     pub fn wakes(&self) -> u64 {
         self.wakes.load(Ordering::Relaxed)
     }

@@ -32,7 +32,7 @@ impl RateLimit {
     }
 
     /// Charges `bytes` to transfer `number` if it may proceed now. A chunk may overdraw the limit, which delays the
-    /// next.
+    /// next chunk.
     pub(crate) fn try_acquire(&self, number: u64, now: Time, bytes: usize) -> bool {
         if self.bytes_per_s == 0 {
             return true;
@@ -80,7 +80,7 @@ mod tests {
         let mut chunks = [0; 3];
         for now in (0..100_000).map(|i| Time(1_000_000_000 + i * 10_000)) {
             for (number, chunks) in chunks.iter_mut().enumerate() {
-                // The second one ends half way.
+                // The second transfer ends half way.
                 let asks = number != 1 || now.0 < 1_500_000_000;
                 *chunks += i32::from(asks && rate_limit.try_acquire(number as u64, now, 256 << 10));
             }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Every flag that is set is taken by later ready handling. The thread that sets the first flag lists the replica
-//!   with its worker; if it is not loaded yet, loading does so.
+//!   with its worker; if the replica is not loaded yet, loading lists it.
 //! - Flags are taken atomically before their queues are drained, so an item that misses the drain sets its flag again.
 //! - A replica may be listed spuriously or under a stale slot. Slots, generations and the timing wheel are private to
 //!   the worker, which skips stale entries.
@@ -70,7 +70,7 @@ impl ReadyFlags {
         let generation = (u64::from(at.generation) & FIELD_MASK) << GENERATION_SHIFT;
         let early = plant::is("looked-before-it-moved-in").then(|| self.reasons.load(Ordering::SeqCst));
         self.route.store(LOADED | worker | generation | u64::from(at.slot), Ordering::SeqCst);
-        // Read after storing the route: a later setter sees the route, and an earlier one is seen here.
+        // Read after storing the route: a later setter sees the route, and an earlier setter's reason is seen here.
         let reasons = early.unwrap_or_else(|| self.reasons.load(Ordering::SeqCst));
         if reasons != 0 { self.place() } else { None }
     }

@@ -1,4 +1,4 @@
-//! A queue that stores its first item inline. Most queues of a replica hold at most one.
+//! A queue that stores its first item inline. Most queues of a replica hold at most one item.
 //!
 //! Invariant: there are later items only if there is a first one.
 
@@ -151,7 +151,7 @@ impl<T> IntoIterator for ShortQueue<T> {
 fn advance<T>(first: &mut Option<T>, later: &mut VecDeque<T>) {
     *first = later.pop_front();
     if later.is_empty() {
-        // Rewinds the ring, so that one which a backlog has enlarged stays in the CPU cache.
+        // Rewinds the ring buffer, so that a buffer that a backlog has enlarged stays in the CPU cache.
         later.clear();
     }
 }

@@ -11,7 +11,7 @@ use longboat_raft::Time;
 
 /// Nanoseconds of one bucket: far below any timeout, coarse enough that an idle wheel is cheap to turn.
 const TICK_NANOS: u64 = 1_000_000;
-/// Buckets in the wheel: one lap is 4 s, longer than most deadlines; later ones stay for another lap.
+/// Buckets in the wheel: one lap is 4 s, longer than most deadlines; later deadlines stay for another lap.
 const BUCKETS: usize = 4096;
 /// The capacity that an emptied bucket keeps. With more, the wheel would stay at its peak size after groups quiesce.
 const CAPACITY_KEPT: usize = 4;
@@ -27,9 +27,9 @@ struct Entry {
 /// The state of one slot. `NEVER` stands for none.
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
-    /// When it is to be yielded.
+    /// When the slot is to be yielded.
     wanted: Time,
-    /// The time of its earliest entry, which is no later.
+    /// The time of the slot's earliest entry, which is no later than `wanted`.
     earliest: Time,
 }
 
@@ -83,7 +83,7 @@ impl TimingWheel {
         }
         self.slots[index] = Deadline { wanted: at, earliest: at };
         if at != NEVER {
-            // A deadline inside the current tick waits for the next one: at most a tick late, never lost.
+            // A deadline inside the current tick waits for the next tick: at most a tick late, never lost.
             let tick = at.0.div_ceil(TICK_NANOS).max(self.tick + 1);
             self.insert(tick, Entry { slot, at });
         }

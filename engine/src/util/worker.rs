@@ -30,8 +30,8 @@ pub trait Worker: Send {
     /// Runs one round. Never blocks on other workers; only the log writer may block, on its disk.
     fn run_round(&mut self, now: Time) -> Work;
 
-    /// Called after an apply round on the same thread, while its memory is in the CPU cache. Anything that it does must
-    /// otherwise be done by the next round, and it may only postpone deadlines.
+    /// Called after an apply round on the same thread, while its memory is in the CPU cache. The next round must do the
+    /// same work if this method is not called. The method may only postpone deadlines.
     fn after_apply(&mut self, _now: Time) {}
 }
 

@@ -35,7 +35,7 @@ pub trait Machines {
     fn step(&self, shared: &Arc<GroupShared>, number: u32);
     /// Starts a job that runs an item and then notifies the inbox.
     fn begin_job(&self, shared: &Arc<GroupShared>, number: u32);
-    /// Starts a job that holds a view, and notifies the inbox when it releases it.
+    /// Starts a job that holds a view, and notifies the inbox when the job releases the view.
     fn begin_view(&self, shared: &Arc<GroupShared>);
     /// Asserts that no view is open.
     fn has_no_view(&self, shared: &Arc<GroupShared>);

@@ -68,7 +68,7 @@ fn worker_waiting_on_sockets_is_woken() {
     takes_all(Some(Arc::new(Sockets(Waker::new(bell.clone()), bell))));
 }
 
-/// A spare thread takes over from a stalled one while another thread queues work.
+/// A spare thread takes over from a stalled thread while another thread queues work.
 fn spare_thread_is_woken_after_it_takes_over() {
     let (notifier, queued) = (Notifier::new(), Arc::new(AtomicU32::new(0)));
     let (own, counter) = (Arc::clone(&notifier), Arc::clone(&queued));

@@ -74,7 +74,8 @@ pub fn uncompacted() -> (ThreeHosts, u64, u64) {
     (three, leader, victim)
 }
 
-/// Simulator seed 466: the leader's snapshot was older than the lost one, but the log was compacted up to the lost one.
+/// Simulator seed 466: the leader's snapshot was older than the lost snapshot, but the log was compacted up to the lost
+/// snapshot.
 #[test]
 fn log_is_retained_when_an_older_snapshot_replaces_a_corrupt_one() {
     let (mut three, leader, victim) = uncompacted();

@@ -23,7 +23,7 @@ pub struct Stored {
     pub open: bool,
     /// Report everything as durable, so that a save needs no sync.
     pub is_durable: bool,
-    /// The entries by which that report lags.
+    /// The number of entries by which the reported durable index lags.
     pub durable_lag: u64,
     pub syncs: usize,
     pub when_opened: Option<Hook>,

@@ -26,7 +26,7 @@ fn large_backlog_is_taken_over_several_rounds_and_applied_in_order() {
     single.host.steps[0].run_round(now);
     let taken = last(&single) - before;
     assert!((1..60).contains(&taken), "{taken} entries in one round");
-    // New commands queue behind the remaining ones.
+    // New commands queue behind the remaining commands.
     drop(propose(60..66));
     single.pass(20);
     assert_eq!(last(&single) - before, 66);

@@ -132,7 +132,8 @@ fn groups_whose_members_do_not_answer_starve_no_election() {
     start_without_quorum(&mut cluster, &[1, 2, 3]);
     cluster.pass(1500);
     elect(&mut cluster, 2..22, &[1, 2, 3], false);
-    // By then they have failed often enough to lose their precedence over other groups with a request.
+    // By then the groups without a quorum have failed often enough to lose their precedence over other groups with a
+    // request.
     cluster.pass(6500);
     let millis = elect(&mut cluster, 22..42, &[1, 2, 3], true);
     assert!(millis < 1300, "{millis} ms is longer than the first timeout");

@@ -78,7 +78,7 @@ fn end<T: std::fmt::Debug + Send + 'static>(pending: Pending<T>) -> Result<Resul
     pending.wait_timeout(Duration::ZERO)
 }
 
-/// Rewrites a frame's answers to cover all command numbers, since each incarnation starts at a random one.
+/// Rewrites a frame's answers to cover all command numbers, since each start of a replica begins at a random number.
 fn of_all_commands(frame: &Frame) -> Frame {
     let mut builder = FrameBuilder::new();
     for incoming in wire::messages(frame.bytes.clone()) {
@@ -181,7 +181,7 @@ fn a_proposal_of_an_earlier_incarnation_completes_nothing_if_the_clock_stands_st
     setup.three.pass(5);
     assert!(!appends.lock().is_empty(), "the leader has it");
     again(&mut setup);
-    // The second incarnation's first proposal is lost. The first incarnation's then arrives with the log.
+    // The second incarnation's first proposal is lost. The first incarnation's proposal then arrives with the log.
     let _lost = setup.keep(is_forward);
     let second = setup.propose(8);
     setup.three.until("the first incarnation's value", |three| three.values(follower) == [7]);
@@ -277,8 +277,8 @@ fn lost_query_or_response_is_retried() {
     }
 }
 
-/// Loses the forward of value 1 and delivers those of `later`, then crashes the leader. Returns the outcome of value 1
-/// and the group's values.
+/// Loses the forward of value 1 and delivers the forwards of `later`, then crashes the leader. Returns the outcome of
+/// value 1 and the group's values.
 fn lose_a_forward_then_the_leader(later: &[u64]) -> (Result<usize, RequestError>, Vec<u64>) {
     let mut setup = Forwarding::new();
     let (leader, lost) = (setup.three.leader(), setup.keep(is_forward));

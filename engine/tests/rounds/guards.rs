@@ -275,7 +275,7 @@ fn an_older_snapshot_is_brought_up_to_date_by_the_log() {
     assert_eq!(led.values(), (0..25).collect::<Vec<_>>());
     let broken = format!("snapshots/{GROUP}/1/snapshot-{second}.broken");
     assert!(led.dir.as_ref().unwrap().path().join(broken).exists());
-    // The corrupt snapshot was the recorded one, so a replacement is saved automatically.
+    // The corrupt snapshot was the recorded snapshot, so a replacement is saved automatically.
     let files = led.files();
     assert!(files.len() == 2 && files[0] == first && files[1] >= second, "{files:?}");
     let led = led.restart(two_kept);

@@ -316,7 +316,7 @@ pub fn placement(data: &[u8]) {
     }
 }
 
-/// The `openings` file is either rejected or extended: incarnations increase, and earlier ones are remembered.
+/// The `openings` file is either rejected or extended: incarnations increase, and earlier incarnations are remembered.
 pub fn openings(data: &[u8]) {
     let disk = with_file("openings", b"LBOPENS1", data);
     let begin = |place| Incarnations::begin(PeerFile::new(disk.process(), DIR), STORE, 5, place);

@@ -106,7 +106,8 @@ fn host_with_a_stalled_disk_stops_sending_heartbeats() {
     assert!(lone.host_heartbeats() > 0, "heartbeats must resume with the disk");
 }
 
-/// Otherwise its peers would consider it alive, and would never wake the quiesced groups that it led.
+/// If the failed host answered other messages, its peers would consider it alive, and would never wake the quiesced
+/// groups that it led.
 #[test]
 fn host_with_a_failed_store_answers_only_rollback_checks() {
     let mut lone = SingleHost::temporary();

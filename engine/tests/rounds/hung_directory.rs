@@ -15,7 +15,7 @@ const STALLED: HostHealth = HostHealth::Degraded(HealthCause::SnapshotsStalled);
 /// Blocks each call until the senders of `release` are dropped.
 #[derive(Clone, Debug)]
 struct Gate {
-    /// Has a message while the disk works.
+    /// Holds a message while the disk works.
     works: Receiver<()>,
     entered: Sender<()>,
     release: Receiver<()>,
@@ -57,7 +57,7 @@ impl Directory {
         three.one(id).pool_paused = true;
     }
 
-    /// Steps the jobs of a host on another thread, and waits until one hangs.
+    /// Steps the jobs of a host on another thread, and waits until a job hangs.
     fn enter(&self, three: &mut ThreeHosts, id: u64) -> JoinHandle<()> {
         let jobs = Arc::clone(&three.one(id).jobs);
         let pool = thread::spawn(move || jobs.step_all());

@@ -318,7 +318,8 @@ impl Simulation {
         for id in 1..=hosts {
             let at = id as usize - 1;
             let counted = self.three.one(id).shared.published.counters.saved.load(Ordering::Relaxed);
-            // An on-disk state machine also replaces what it has received, before or since its start.
+            // An on-disk state machine also replaces a snapshot that it has received, whether before or after its
+            // start.
             let installed = self.three.one(id).shared.published.counters.installed.load(Ordering::Relaxed);
             let (reported, replaced) =
                 (self.incarnations[at].saved, if self.three.in_memory { 0 } else { installed + 1 });
@@ -369,7 +370,8 @@ impl Simulation {
         files.last().copied().unwrap_or_default() == recorded && files.len() <= 3
     }
 
-    /// The indexes of a host's snapshots, with the one that has replaced a received file and has none itself.
+    /// The indexes of a host's snapshots, including a snapshot that has replaced a received file and has no file of its
+    /// own.
     fn snapshots(&mut self, id: u64) -> Vec<Index> {
         let (mut files, recorded) = (self.three.files(id), self.three.recorded(id));
         let lacks_file = self.three.one(id).shared.published.snapshot_file().is_none();

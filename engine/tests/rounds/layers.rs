@@ -1,4 +1,4 @@
-//! The directories of `engine/src` form layers: each refers only to itself and to those below it.
+//! The directories of `engine/src` form layers: each refers only to itself and to the layers below it.
 
 use std::fs;
 use std::path::Path;

@@ -136,8 +136,8 @@ impl Cluster {
         self.groups[group].applied.load(Ordering::Relaxed) == self.groups[group].proposed
     }
 
-    /// Writes commands of `bytes` to the first group until all have caught up. Returns the most bytes that crossed the
-    /// link during one write, except for the first, which meets a link that is not yet measured.
+    /// Writes commands of `bytes` to the first group until all groups have caught up. Returns the most bytes that
+    /// crossed the link during one write, ignoring the first write, during which the link is not yet measured.
     fn finish(&mut self, bytes: usize) -> usize {
         let mut waits = Vec::new();
         while waits.len() < 2 || !(0..self.groups.len()).all(|group| self.has_caught_up(group)) {

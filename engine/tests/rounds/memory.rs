@@ -43,7 +43,7 @@ impl Crowd {
     }
 }
 
-/// Each replica stays within its own cache limit, but together they write many times the host's.
+/// Each replica stays within its own cache limit, but together they write many times the host's limit.
 #[test]
 fn many_small_replicas_do_not_exhaust_the_hosts_log_memory() {
     let mut crowd = Crowd::new(8);
@@ -240,7 +240,7 @@ fn queues_of_groups_with_leaders_are_bounded_too() {
     assert!(host.fill(100_000, false).abs_diff(2 * Leaderless::BYTES_MAX) <= 100_000);
 }
 
-/// The leader hears nothing, so the follower would keep a copy of each proposal for the next one.
+/// The leader hears nothing, so the follower would keep a copy of each proposal for the next leader.
 #[test]
 fn copies_of_forwarded_proposals_stay_within_the_hosts_limit() {
     const BYTES_MAX: u64 = 1 << 20;

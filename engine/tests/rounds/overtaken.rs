@@ -35,9 +35,9 @@ fn command_covered_by_a_snapshot_is_not_reported_dropped() {
     );
 }
 
-/// A follower whose own snapshot is corrupt. It has recorded a newer one from its leader, but has not recovered from it
-/// yet. With `behind`, it also lacks the log up to that snapshot. Returns the cluster, the follower, and the corrupt
-/// snapshot's index.
+/// A follower whose own snapshot is corrupt. It has recorded a newer snapshot from its leader, but has not recovered
+/// from it yet. With `behind`, it also lacks the log up to that snapshot. Returns the cluster, the follower, and the
+/// corrupt snapshot's index.
 fn recovering(behind: bool) -> (ThreeHosts, u64, Index) {
     let (mut three, leader, victim) = uncompacted();
     three.until_values(victim, 0..10);

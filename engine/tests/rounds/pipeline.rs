@@ -32,7 +32,7 @@ fn a_replica_that_has_applied_nothing_saves_nothing() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
-/// Simulator seed 13315: the next incarnation pinned an entry that had been compacted from its store.
+/// Simulator seed 13315: the restarted replica pinned an entry that had been compacted from its store.
 #[test]
 fn replica_stopped_during_compaction_restarts_with_the_compacted_log() {
     let mut three = ThreeHosts::new(0, |_| {});
@@ -267,7 +267,8 @@ fn reads_complete_when_responses_are_slower_than_heartbeats() {
     panic!("the read never completed");
 }
 
-/// The log writer takes several rounds for their bootstrap records, each of which discards what precedes it.
+/// The log writer takes several rounds for the replicas' bootstrap records. Each such record discards its replica's
+/// earlier writes.
 #[test]
 fn writes_of_a_large_start_follow_its_bootstrap_records() {
     const GROUPS: u64 = 10_000;

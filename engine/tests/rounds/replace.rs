@@ -8,8 +8,8 @@ use longboat_raft::ReplicaId;
 use longboat_rsm::Pending;
 use std::sync::Arc;
 
-/// Replica 4 replaces a member whose host is permanently lost. As soon as that completes, the leader's host restarts
-/// and the other original host is lost too, leaving two of the three members.
+/// Replica 4 replaces a member whose host is permanently lost. As soon as the replacement completes, the leader's host
+/// restarts and the other original host is lost too, leaving two of the three members.
 ///
 /// Simulator seed 7462.
 #[test]

@@ -31,7 +31,7 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn with_requests(count: u64, timeout_nanos: u64) -> Self {
-        // Twice this may wait for the link.
+        // The unsent replies that wait for the link may take twice this limit.
         let config = EngineConfig { log_memory_bytes_max: 128 << 20, ..SingleHost::engine() };
         let (mut single, begun) = (SingleHost::temporary_with(config), Arc::<Mutex<Vec<Request>>>::default());
         single.connect(PEER, StoreId(2));
@@ -51,7 +51,7 @@ impl Server {
         Self { single, begun }
     }
 
-    /// Answers the requests that have begun, lets time pass, and returns how many they were.
+    /// Answers the requests that have begun, lets time pass, and returns the number of answered requests.
     fn answer(&mut self, reply: &Bytes, millis: u64) -> usize {
         let begun = std::mem::take(&mut *self.begun.lock());
         let count = begun.len();
@@ -99,7 +99,7 @@ fn small_replies_and_requests_that_take_long_both_let_more_begin() {
     let mut server = Server::with_requests(1000, 60 * SECOND);
     (0..10).for_each(|_| server.pass(50));
     assert_eq!(server.begun.lock().len(), 1000);
-    // If their replies are large after all, those beyond the limit become errors.
+    // If the replies turn out to be large, the replies beyond the limit become errors.
     server.single.wire.is_full.store(true, Relaxed);
     server.answer(&Bytes::from(vec![0; 16 << 20]), 10);
     server.single.wire.is_full.store(false, Relaxed);
@@ -165,7 +165,8 @@ fn a_probe_finds_the_requests_that_are_held_and_the_replies_that_wait_for_the_li
     assert_eq!(reply.payload, numbers(&[2, 3]));
 }
 
-/// A host with two step workers that has received a request for each of twenty groups, and one that names none.
+/// A host with two step workers that has received a request for each of twenty groups, and one request that names no
+/// group.
 fn with_requests_to_groups() -> Server {
     let mut single = SingleHost::temporary_with(EngineConfig { step_workers: 2, ..SingleHost::engine() });
     single.connect(PEER, StoreId(2));

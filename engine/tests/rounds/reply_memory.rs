@@ -65,7 +65,7 @@ fn answer(requests: Vec<Request>, bytes: usize) {
 fn replies_that_are_larger_than_expected_stay_within_the_limit_and_delay_no_small_read() {
     let mut endpoint = Endpoint::new();
     (0..16).for_each(|_| endpoint.connect(256));
-    // As during an election, nothing is answered until all have begun.
+    // As during an election, nothing is answered until all requests have begun.
     let begun = Vec::from_iter((0..20).flat_map(|_| endpoint.pass(50)));
     assert_eq!(begun.len(), 16 * 256);
     answer(begun, MIB);

@@ -346,7 +346,7 @@ pub fn spec<S: Machine>(config: ReplicaConfig, start: Start, machine: S) -> Star
     StartSpec { start, config, machine: machine.into_dyn(), machine_type: std::any::TypeId::of::<S>() }
 }
 
-/// Stops recording a host's events, and returns those since it began to listen.
+/// Stops recording a host's events, and returns the events recorded so far.
 pub fn events(host: &HostShared) -> Vec<HostEvent> {
     host.events.close();
     std::iter::from_fn(|| host.events.next()).collect()

@@ -271,8 +271,8 @@ fn group_continues_with_a_save_after_its_stalled_call_returns() {
     assert_eq!((fixture.values(0), fixture.values(1)), (vec![1, 2, 3], vec![1, 2, 3]));
 }
 
-/// An in-memory replica may restart while a call of its previous incarnation is stalled, and then stall again. The two
-/// stalls are tracked separately, each with its own spare.
+/// An in-memory replica may restart while a call of its previous start is stalled, and then stall again. The two stalls
+/// are tracked separately, each with its own spare.
 #[test]
 fn replica_restarted_during_a_stall_can_stall_again() {
     let fixture = Fixture::new(1);

@@ -110,7 +110,7 @@ fn periodic_snapshots_follow_the_reported_durable_index_without_a_sync() {
     assert_eq!(outcome(requested), Ok(SnapshotOutcome::Saved { index: shared.published.applied() }));
     assert_eq!(storage.lock().syncs, 1);
 
-    // The report does not advance.
+    // The durable index that the storage reports does not advance.
     storage.lock().durable_lag = u64::MAX;
     drop(submit::<OnDisk<DiskList>>(&shared, 50..60, NEVER));
     single.pass_with_jobs(3, 5);

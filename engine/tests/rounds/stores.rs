@@ -88,12 +88,12 @@ fn imported_member_is_trusted_from_one_store() {
         hear_candidate(&mut single, wiped);
         assert!(term(&single) < Term(6), "accepted a message from a replica that lost its store");
     }
-    // Host 4 has presented no earlier store, so this one is assumed to be the import's.
+    // Host 4 has presented no earlier store, so this store is assumed to hold the import.
     hear_candidate(&mut single, 4);
     assert_eq!(term(&single), Term(6));
 }
 
-/// The member's host lost its directory after disconnecting, and got a new one for the import.
+/// The member's host lost its directory after disconnecting, and got a new directory for the import.
 #[test]
 fn an_imported_member_is_not_bound_to_a_store_that_its_host_had_once() {
     let mut single = SingleHost::temporary();

@@ -1,4 +1,4 @@
-//! Cleanup of unneeded snapshots, name collisions with new ones, and transfers that must be refused.
+//! Cleanup of unneeded snapshots, name collisions with new snapshots, and transfers that must be refused.
 
 use crate::fixtures::{data_disk, request_snapshot};
 use crate::single_host::{GROUP, outcome};
@@ -203,7 +203,7 @@ fn received_snapshot_leaves_disk_space_for_the_log() {
     three.until_values(2, 0..300);
 }
 
-/// Otherwise every attempt would write half of the snapshot and fail.
+/// If the transfer were begun, every attempt would write half of the snapshot and fail.
 #[test]
 fn a_snapshot_that_does_not_fit_is_not_begun() {
     let mut three = simulated();

@@ -227,7 +227,7 @@ fn stream_of_an_existing_snapshot_is_refused() {
     let (mut three, frame, _) = after_a_stream();
     three.pass(100);
     assert!(three.one(2).host.shared.transfers.list().is_empty());
-    // Replay the same chunk, and then one from another stream of the same snapshot.
+    // Replay the same chunk, and then a chunk from another stream of the same snapshot.
     let other = Chunk { stream_id: 77, ..decoded(&frame).unwrap() };
     for late in [frame.clone(), encoded(&frame, &other)] {
         three.wires.inject(late);
@@ -408,7 +408,7 @@ fn discarding_a_received_snapshot_keeps_the_recorded_one() {
     three.one(1).writer_paused = true;
     let asked = three.one(1).shared.enqueue_snapshot(Default::default(), Time(u64::MAX)).unwrap();
     three.pass(50);
-    // Discard a received snapshot that has the same index as the recorded one.
+    // Discard a received snapshot that has the same index as the recorded snapshot.
     let one = three.one(1);
     let replica = one.host.steps[0].replicas().next().unwrap();
     replica.discard_snapshot(&one.host.snapshots, index);
@@ -427,7 +427,7 @@ fn requests_time_out_while_the_disk_is_stalled() {
     installed_and_not_recorded(&mut three, index);
     three.one(1).writer_paused = true;
     let deadline = three.clock.now().plus_nanos(100 * MILLI);
-    // The snapshot request waits for the install's record, and the compaction for its own.
+    // The snapshot request waits for the install's record, and the compaction waits for its own record.
     let saved = three.one(2).shared.enqueue_snapshot(SnapshotOptions::default(), deadline).unwrap();
     let shared = Arc::clone(&three.one(1).shared);
     let compacted: Pending<Compacted> =
@@ -528,8 +528,8 @@ fn transfer_resumes_after_lost_chunks_and_responses() {
     assert_eq!(three.one(1).storage.lock().views, 1, "the transfer must resume from the same view");
 }
 
-/// With the chunk's original checksum, the frame is rejected. With a recomputed one, as if the sender had read corrupt
-/// data, only the file's own checksums detect the damage.
+/// With the chunk's original checksum, the frame is rejected. With a recomputed checksum, as if the sender had read
+/// corrupt data, only the file's own checksums detect the damage.
 #[test]
 fn snapshot_corrupted_in_transit_is_sent_again() {
     for is_summed in [false, true] {
@@ -618,7 +618,7 @@ fn a_sender_dies_and_another_leader_streams() {
     let begun = three.one(behind).host.shared.transfers.list();
     assert_eq!((begun.len(), begun[0].host), (1, HostId(old)));
     three.kill(old);
-    // The new leader's stream replaces the dead leader's, which would otherwise be kept for half a minute.
+    // The new leader's stream replaces the dead leader's stream, which would otherwise be kept for half a minute.
     three.wires.open();
     assert_eq!(three.leader(), next);
     let from = three.clock.0.load(Ordering::Relaxed);

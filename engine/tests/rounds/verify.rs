@@ -104,7 +104,7 @@ fn partial_report_is_returned_at_the_deadline() {
     let (lags, down) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let applied = three.one(lags).shared.published.applied();
     let pending = compare(&mut three, leader, 500);
-    // One follower helps commit the check and then crashes. The other never receives it.
+    // One follower helps commit the check and then crashes. The other follower never receives the check.
     three.wires.filter(move |frame| (frame.to.0 != lags || frame.lane != Lane::Bulk).then_some(frame));
     let before = three.clock.now();
     three.until("the check to be committed", |three| three.one(leader).shared.published.commit() > applied);

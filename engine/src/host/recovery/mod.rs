@@ -1,13 +1,13 @@
 //! A host's part in the recovery from a lost quorum. The cluster layer decides which replica continues a group.
 //!
 //! The chosen replica begins its new epoch during an ordinary start: `replay` applies its whole log and saves the
-//! result as a snapshot that names it as the only voter. It then starts from that snapshot, as the child of a split
-//! does.
+//! result as a snapshot that names the replica as the only voter. The replica then starts from that snapshot, as the
+//! child of a split does.
 //!
 //! Invariants:
-//! - The snapshot file is the point of no return. Without it a start repeats the replay, and with it only the journal
-//!   records. Orphan removal spares it until those are durable.
-//! - A replica whose epoch an accepted order has ended never runs in it again.
+//! - The snapshot file is the point of no return. Without the file, a start repeats the replay. With the file, a start
+//!   only writes the journal records again. Orphan removal spares the file until those records are durable.
+//! - Once an accepted order has ended a replica's epoch, the replica never runs in that epoch again.
 
 mod import;
 mod remains;
@@ -94,7 +94,7 @@ impl Starter {
         }
     }
 
-    /// Has a starting replica stop at once, if an order has ended its epoch.
+    /// Makes a starting replica stop at once, if an order has ended its epoch.
     pub(super) fn stop_if_superseded(&self, shared: &GroupShared, state: &GroupState) {
         let order = self.host.stores.recoveries.order(state.group);
         let Some(order) = order.filter(|order| order.epoch > state.bootstrap.epoch && !is_blank(state)) else { return };

@@ -25,7 +25,7 @@ impl Starter {
 }
 
 impl StoppedState<'_> {
-    /// The hosts of its last committed membership, and of all later memberships in its log.
+    /// The hosts of the replica's last committed membership, and of all later memberships in its log.
     pub fn member_hosts(&self) -> BTreeSet<HostId> {
         let state = &self.state;
         let base = state.snapshot.as_ref().map_or(&state.bootstrap.membership, |snapshot| &snapshot.meta.membership);
@@ -34,7 +34,8 @@ impl StoppedState<'_> {
         known[committed..].iter().flat_map(|members| members.hosts.values().map(|member| member.host)).collect()
     }
 
-    /// Exports its newest snapshot into `dir`, unless that is corrupt or has no state. Returns the snapshot's index.
+    /// Exports the replica's newest snapshot into `dir`, unless the snapshot is corrupt or has no state. Returns the
+    /// snapshot's index.
     ///
     /// # Errors
     /// If the export cannot be written.

@@ -158,7 +158,7 @@ impl Replay<'_> {
             let is_abandoned = run.first() > commit && host.factories.is_deleted(begin.child);
             let has_happened = is_stored(&**self.machine.lock(), &begin.at(run.first()));
             if is_abandoned && has_happened {
-                // The storage has given the keys to the child, and they were deleted with it.
+                // The storage has given the keys to the child, and the keys were deleted with the child.
                 let withdrawn = host.stores.recoveries.withdraw_whole(self.config.group);
                 withdrawn.map_err(|error| ReplayError::Failed(error.to_string()))?;
             }

@@ -26,11 +26,12 @@ pub struct ReplicaLog {
     pub terms: Vec<(Term, Index)>,
     /// The replica's commit index.
     pub commit: Index,
-    /// The membership of its snapshot, then the one after each later change, committed or not. Empty if it is joining.
+    /// The membership of the replica's snapshot, then the membership after each later change, committed or not. Empty
+    /// if the replica is joining.
     pub memberships: Vec<Membership>,
-    /// Whether it can rebuild the state as of its last entry.
+    /// Whether the replica can rebuild the state as of its last entry.
     pub is_intact: bool,
-    /// Whether it runs and knows a leader on a host that is not banned.
+    /// Whether the replica runs and knows a leader on a host that is not banned.
     pub has_leader: bool,
     /// The members whose hosts are known to have lost their stores.
     pub fenced: Vec<ReplicaId>,

@@ -1,15 +1,15 @@
 //! Detects failures per host instead of per group.
 //!
 //! Hosts that share a group exchange host heartbeats on the control lane, four per shortest election timeout. Any frame
-//! proves liveness. A host that sends none for an election timeout is *suspected*: the delegated and quiesced followers
-//! that it led forget their leader at a bounded rate. Groups with only a follower there continue without it. A group
-//! with a longer election timeout joins the suspicion once the silence has lasted that long.
+//! proves liveness. A host that sends no frame for an election timeout is *suspected*: the delegated and quiesced
+//! followers that it led forget their leader at a bounded rate. Groups with only a follower there continue without it.
+//! A group with a longer election timeout joins the suspicion once the silence has lasted that long.
 //!
 //! A live host does not imply that its replicas run or agree. So each heartbeat carries the count and hash sum of
-//! (group, epoch, member, term, leader) for the delegated or quiesced members that the sender leads on the receiver,
-//! and for its own such followers with a leader there. The receiver compares each with its own opposite side. After two
-//! consecutive mismatches the hosts exchange sums per bucket, then list the differing buckets, and both wake the
-//! differing groups.
+//! (group, epoch, member, term, leader) for two sets of delegated or quiesced members. One set is the members on the
+//! receiver that the sender leads. The other set is the sender's followers with a leader on the receiver. The receiver
+//! compares each sum with its own opposite side. After two consecutive mismatches the hosts exchange sums per bucket,
+//! then list the differing buckets, and both wake the differing groups.
 //!
 //! A leader that quiesced without a member on a suspected host hashes that member as *lagging*. This never matches, so
 //! the leader wakes when the host returns. A stopping replica notifies its peers; if the notice is lost, the sums
@@ -79,11 +79,11 @@ pub(crate) struct FailureDetector {
     watches: BTreeMap<HostId, Watch>,
     last_heartbeat: Option<Time>,
     last_round: Time,
-    /// No peer times out before this, or before the next heartbeat.
+    /// No peer times out before this time, or before the next heartbeat.
     timeout_at: Time,
     /// Peers' store positions have advanced since they were last persisted.
     positions_dirty: bool,
-    /// When that was, or `None` if they are due at once.
+    /// When the positions were last persisted, or `None` if a write is due at once.
     persisted_at: Option<Time>,
     /// Held frames of peers that have now passed the rollback check.
     released: Vec<InFrame>,
@@ -165,7 +165,7 @@ impl FailureDetector {
         !self.host.lifecycle.has_failed() && (since == 0 || now.nanos_since(began) <= shortest)
     }
 
-    /// True for peers that share a group, or that send heartbeats because they think so.
+    /// True for peers that share a group, or that send heartbeats because they believe that they share a group.
     fn expects_heartbeats(&self, now: Time, peer: &Peer) -> bool {
         let heard = self.watches.get(&peer.host).and_then(|w| Some((w.last_heartbeat?, w.interval_nanos)));
         let beats = heard.is_some_and(|(at, interval)| now.nanos_since(at) <= HEARTBEATS_PER_TIMEOUT * interval);
@@ -218,9 +218,9 @@ impl FailureDetector {
         peers.next_timeout(peer).map_or(NEVER, |timeout| watch.last_heard.plus_nanos(timeout))
     }
 
-    /// Discounts the time that this host was paused, since frames sent meanwhile may not have arrived yet. They will
-    /// have by the next round, so this is done once per gap; otherwise a poller that is always late would never suspect
-    /// a peer.
+    /// Discounts the time that this host was paused, since frames sent meanwhile may not have arrived yet. Those frames
+    /// will have arrived by the next round, so a pause is discounted once per gap. Otherwise a poller that is always
+    /// late would never suspect a peer.
     fn discount_pause(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
         let watch = self.watches.entry(peer.host).or_insert_with(|| Watch::new(now, Arc::clone(peer)));
         if slept > shortest / 2 && !watch.pause_discounted {
@@ -241,7 +241,7 @@ impl FailureDetector {
             return;
         }
         tracing::info!(host = %from, "peer is reachable again");
-        // The next heartbeat's sums reveal the groups that quiesced without it.
+        // The next heartbeat's sums reveal the groups that quiesced without the peer's member.
         watch.differing = MISMATCHES_MAX;
         self.host.peers.suspect(&watch.peer, false);
         self.broadcast(&PeerEvent::Reachable(from));
@@ -286,7 +286,7 @@ impl FailureDetector {
     /// Whether to persist the peer table now. Positions are written rarely: they matter only if this host restarts and
     /// a peer is also rolled back within its last incarnation.
     pub(crate) fn needs_persist(&mut self, now: Time) -> bool {
-        // The whole table is rewritten, so a large one is written less often.
+        // The whole table is rewritten, so a large table is written less often.
         let pause = PERSIST_NANOS * (1 + self.host.stores.kept_bytes() / PERSIST_BYTES);
         let keep = self.positions_dirty && self.persisted_at.is_none_or(|at| now.nanos_since(at) >= pause);
         if keep {
@@ -378,13 +378,14 @@ impl FailureDetector {
         watch.interval_nanos = beat.interval_nanos.min(INTERVAL_NANOS_MAX);
         if watch.starts < beat.starts {
             watch.starts = beat.starts;
-            // Before notifying workers: a leader that quiesces without a member there either sees this or gets the
-            // event.
+            // Record the start count before notifying workers. A leader that quiesces without a member on the peer then
+            // either sees the count or gets the event.
             peer.note_started(Starts { incarnation: beat.incarnation, count: beat.starts });
             self.broadcast(&PeerEvent::Started(from));
         }
         if let Some(known) = fell.filter(|_| !unverified) {
-            // A process restored with its memory keeps its incarnation. The check tells that from a late heartbeat.
+            // A process restored with its memory keeps its incarnation. The rollback check distinguishes such a process
+            // from a late heartbeat.
             self.rollback_check(now, from, known);
         }
         let watch = self.watches.get_mut(&from).expect("the watch was inserted above");
@@ -413,7 +414,7 @@ impl FailureDetector {
         }
     }
 
-    /// Has the workers check the peer's quiesced groups, and reports those that do not run here as stopped.
+    /// Makes the workers check the peer's quiesced groups, and reports the groups that do not run here as stopped.
     fn on_quiesced(&mut self, from: HostId, side: Side, list: Vec<QuiescedGroup>) {
         let as_of = self.host.starts();
         let absent = self.give(list, |s| s.group, |list| PeerEvent::Check(from, side, Arc::new(list)));
@@ -426,7 +427,7 @@ impl FailureDetector {
         send_gone(&*self.transport, from, gone.collect());
     }
 
-    /// Routes items to their groups' workers. Returns those whose group does not run here.
+    /// Routes items to their groups' workers. Returns the items whose group does not run here.
     fn give<T>(&self, list: Vec<T>, group: impl Fn(&T) -> GroupId, news: impl Fn(Vec<T>) -> PeerEvent) -> Vec<T> {
         let mut parts: Vec<Vec<T>> = self.host.mailboxes.all_step().iter().map(|_| Vec::new()).collect();
         let mut absent = Vec::new();
@@ -510,7 +511,7 @@ pub(crate) trait SendToHost {
 
 impl SendToHost for HostMessage {
     fn send(&self, transport: &dyn Transport, to: HostId) {
-        // Loss is harmless: another message follows, and nothing waits for this one.
+        // Loss is harmless: another message follows, and nothing waits for this message.
         transport.send(to, longboat_transport::Lane::Control, &[self.encode()]);
     }
 }

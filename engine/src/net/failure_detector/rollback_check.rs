@@ -57,7 +57,8 @@ impl RollbackCheck {
 }
 
 impl FailureDetector {
-    /// Handles the incarnation from a handshake or heartbeat. A new one must descend from the known one.
+    /// Handles the incarnation from a handshake or heartbeat. A new incarnation must descend from the known
+    /// incarnation.
     pub(crate) fn shown(&mut self, now: Time, from: HostId, incarnation: u64) {
         let known = self.host.stores.shown(from, incarnation);
         let store = self.host.stores.standing(from).map(|standing| standing.store);

@@ -12,37 +12,39 @@ use longboat_raft::Time;
 use longboat_transport::wire::StalledWorkers;
 
 const MILLI: u64 = 1_000_000;
-/// A part that has been stuck this long is not yet judged stalled, but clients' requests no longer outlast their
-/// timeout for it.
+/// A disk or worker that has been stuck this long is not yet judged stalled. But clients' requests stop waiting for it
+/// beyond their timeout.
 const OVERDUE_NANOS: u64 = 500 * MILLI;
-/// The time without progress that makes a stall, in quarters of the shortest election timeout. A worker's is shorter,
-/// since its groups need up to another timeout for their elections.
+/// The time without progress that makes a stall, in quarters of the shortest election timeout. The time is shorter for
+/// a worker than for the disk, since its groups need up to another timeout for their elections.
 const WORKER_STALL_QUARTERS: u64 = 5;
 const DISK_STALL_QUARTERS: u64 = 6;
 /// Shorter delays are normal on a busy machine, whatever the election timeout.
 const WORKER_STALL_NANOS_MIN: u64 = 300 * MILLI;
 const DISK_STALL_NANOS_MIN: u64 = 500 * MILLI;
-/// The time for which a call in the snapshot directory must hang. It is long, since one may sync or delete a large
-/// file.
+/// The time for which a call in the snapshot directory must hang to count as stalled. The time is long, since a call
+/// may sync or delete a large file.
 const SNAPSHOT_STALL_NANOS: u64 = 10_000 * MILLI;
-/// The time for which a shared store must stop or throttle its writes. A flush alone may stop them for a second.
+/// The time for which a shared store must stop or throttle its writes to count as stalled. A flush alone may stop the
+/// writes for a second.
 const STORE_STALL_NANOS: u64 = 2000 * MILLI;
-/// A write has not stalled before it has taken this many times as long as those of the peers.
+/// A write counts as stalled only after it has taken this many times as long as the peers' writes.
 const DISK_STALL_FACTOR: u64 = 2;
 /// The time, and the further syncs, for which a disk must look slow.
 const SLOW_NANOS: u64 = 3000 * MILLI;
 const SLOW_SYNCS: u64 = 2;
-/// The slow syncs that have ended before the median shows them.
+/// The number of slow syncs that end before the median latency reflects them.
 const UNSEEN_SYNCS: u64 = 3;
-/// The election timeouts without symptoms after which a host is fit, and the limit of that time, before any relapse.
+/// The number of election timeouts without symptoms after which a host is fit again, and the upper limit of that time.
+/// Both apply before any relapse.
 const RECOVERY_TIMEOUTS: u64 = 5;
 const RECOVERY_NANOS_MAX: u64 = 10_000 * MILLI;
-/// The most times that relapses double it.
+/// The most times that relapses double the recovery time.
 const RELAPSES_MAX: u32 = 3;
 /// A symptom is a relapse if the host has been fit for less than this.
 const RELAPSE_NANOS: u64 = 300_000 * MILLI;
 
-/// For a part that has work, a number that changes whenever it finishes some.
+/// A number that changes whenever a disk or worker finishes some work. `None` if there is no work.
 pub(super) type Progress = Option<u64>;
 
 /// One observation of the host.
@@ -56,7 +58,7 @@ pub(super) struct Sample {
     pub(super) snapshots: Progress,
     pub(super) store: Progress,
     pub(super) storage_reads: Vec<Progress>,
-    /// The number of syncs so far, their recent latency, and that of the peers.
+    /// The number of syncs so far, their recent latency, and the peers' latency.
     pub(super) syncs: u64,
     pub(super) sync_nanos: u64,
     pub(super) peer_sync_nanos: Option<u64>,
@@ -162,7 +164,7 @@ impl Judge {
     }
 
     fn find_stall(&mut self, now: Time, timeout: u64, sample: &Sample) -> Option<HealthCause> {
-        // A sample is this late only if this thread was paused, and then the others probably were too.
+        // A sample is this late only if this thread was paused, and then the other threads probably were too.
         let elapsed = now.nanos_since(std::mem::replace(&mut self.sampled_at, now)).min(timeout / 2);
         self.disk.observe(sample.disk, elapsed);
         self.snapshots.observe(sample.snapshots, elapsed);
@@ -201,13 +203,13 @@ impl Judge {
     }
 
     fn is_slow(&mut self, now: Time, sample: &Sample) -> bool {
-        // After a stall too, so that a slow disk that stalls now and then never counts as recovering.
+        // This is checked after a stall too, so that a slow disk that stalls now and then never counts as recovering.
         let was_slow = self
             .health
             .cause()
             .is_some_and(|cause| !matches!(cause, HealthCause::WorkerStalled | HealthCause::StoreStalled));
         let nanos = sample.sync_nanos << u32::from(was_slow);
-        // A slow disk does not recover by losing sight of its peers.
+        // A slow disk does not count as recovered just because the peers' latencies are no longer known.
         let is_slow = self.health.cause() == Some(HealthCause::SlowDisk);
         let has_symptom = sample.peer_sync_nanos.or(is_slow.then_some(0)).is_some_and(|peers| looks_slow(nanos, peers));
         self.slow_since = has_symptom.then(|| self.slow_since.unwrap_or((now, sample.syncs)));

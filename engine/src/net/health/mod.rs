@@ -75,7 +75,7 @@ impl HealthWatch {
             syncs: host.vitals.syncs(),
             sync_nanos: host.vitals.sync_nanos(),
             fastest_sync_nanos: host.vitals.fastest_sync_nanos(),
-            // Of two the slower, since a leader elsewhere is faster only if a quorum is.
+            // With two peers, use the slower latency, since a leader elsewhere is faster only if a quorum is faster.
             peer_sync_nanos: peers.get(peers.len() / 2).map(|(_, nanos)| *nanos),
         };
         self.judge.observe(now, timeout, &sample);
@@ -100,7 +100,7 @@ impl HealthWatch {
         }
     }
 
-    /// Has one replica write its unchanged hard state.
+    /// Makes one replica write its unchanged hard state.
     fn probe_disk(&mut self, now: Time, host: &HostShared) {
         let first = || host.registry.running().into_iter().min_by_key(|shared| shared.group);
         let replica = self.probe.0.and_then(|group| host.group(group)).or_else(first);

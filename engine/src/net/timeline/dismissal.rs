@@ -7,14 +7,14 @@ use std::sync::Arc;
 /// Why a store must not serve again.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Dismissal {
-    /// A recovery has declared it lost.
+    /// A recovery has declared the store lost.
     Banned,
     /// The store has missed a rebuild of the catalog.
     Excluded,
 }
 
 impl Dismissal {
-    /// The one that the host knows of.
+    /// The dismissal that the host knows of, if any.
     pub(crate) fn of(host: &HostShared) -> Option<Self> {
         let excluded = host.stores.timeline.exclusion.is_excluded().then_some(Self::Excluded);
         host.is_banned(host.config.host).then_some(Self::Banned).or(excluded)
@@ -29,7 +29,8 @@ impl Dismissal {
     }
 }
 
-/// Makes a dismissal durable. The host fails even if it cannot, and the peers then tell it again after a restart.
+/// Makes a dismissal durable. The host fails even if the write fails. The peers then report the dismissal again after a
+/// restart.
 pub(super) struct DismissalJob(pub(super) Arc<HostShared>, pub(super) Dismissal);
 
 impl Job for DismissalJob {

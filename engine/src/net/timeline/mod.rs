@@ -38,7 +38,7 @@ use writer::Write;
 const REPEAT_NANOS: u64 = 250_000_000;
 /// How long a replaced or lost host waits for its disk before it tells the application.
 const RECORDING_NANOS: u64 = 10_000_000_000;
-/// The time between two statements to a lost host that has not said that it has stopped.
+/// The time between two statements to a lost host until that host reports its stop.
 const REMINDER_NANOS: u64 = 500_000_000;
 /// The earlier timelines in a notice that had to be shortened.
 const EARLIER_SHORT: usize = 4;
@@ -53,7 +53,7 @@ pub(crate) struct Gatekeeper {
     successor: Option<(HostId, Statement)>,
     unwritten: Option<(Change, Write)>,
     peers: BTreeMap<HostId, Peer>,
-    /// What the hosts that refuse this one's handshake have said. It can only stop this host.
+    /// The notices from the hosts that refuse this host's handshake. Such a notice can only stop this host.
     refusers: BTreeMap<HostId, Notice>,
     /// The host has had a [`Dismissal`], or is held back.
     is_lost: bool,
@@ -79,7 +79,7 @@ struct Peer {
     is_connected: bool,
     /// The engine has been told of the process.
     is_reported: bool,
-    /// Zero until it says otherwise.
+    /// The peer's timeline. It is zero until the peer states another timeline.
     timeline: Option<TimelineId>,
     said: Option<Notice>,
 }
@@ -119,7 +119,7 @@ impl Gatekeeper {
 
     /// Polls the transport, and passes what belongs to the host's timeline to `sink`. Returns the number of frames.
     pub(crate) fn poll(&mut self, now: Time, sink: &mut dyn FrameSink) -> usize {
-        // First, so that nothing which was delivered on the former timeline is still being handled.
+        // Done first, so that nothing that was delivered on the former timeline is still being handled.
         self.finish_write(now, sink);
         if let Some((_, dismissal)) = self.dismissing.take_if(|(until, _)| *until <= now) {
             dismissal.fail(&self.host);
@@ -190,8 +190,8 @@ impl Gatekeeper {
         Some(self.peers.get(&peer)?.process?.0)
     }
 
-    /// Notes that a peer with this store runs, and stops the host if it tells of a recovery or a rebuild that excludes
-    /// it.
+    /// Notes that a peer with this store runs, and stops the host if the peer reports a recovery or a rebuild that
+    /// excludes this host.
     fn heed(&mut self, from: HostId, store: Option<StoreId>, theirs: &Notice) {
         self.has_news = true;
         let (said, cluster) = (&theirs.statement, self.host.stores.timeline.cluster());
@@ -214,7 +214,7 @@ impl Gatekeeper {
         self.pool.spawn(Box::new(DismissalJob(Arc::clone(&self.host), dismissal)));
     }
 
-    /// The peer's record, if it is that of a restore whose hosts a later recovery has declared lost.
+    /// The peer's record, if the record belongs to a restore whose hosts were declared lost by a later recovery.
     fn given_up<'a>(&self, peer: HostId, said: &'a Notice) -> Option<&'a Record> {
         let is_earlier = said.decided_at < self.host.stores.timeline.decided_at();
         let record =
@@ -246,7 +246,7 @@ impl Gatekeeper {
         }
     }
 
-    /// Makes up for lost statements and a failed write.
+    /// Resends statements that may have been lost, and retries a failed write.
     fn repeat(&mut self) {
         self.peers.retain(|host, peer| peer.is_reported || self.gate.knows(*host));
         self.peers.iter().filter(|(_, peer)| !self.knows(peer)).for_each(|(host, _)| self.state(*host, true));
@@ -345,7 +345,7 @@ impl Gatekeeper {
         });
     }
 
-    /// Publishes the status and acts on it. Returns the former one.
+    /// Publishes the status and acts on it. Returns the former status.
     fn publish(&self) -> TimelineStatus {
         if self.recording_until.is_some() {
             return self.host.timeline_status();
@@ -408,7 +408,7 @@ impl Filter<'_> {
             return false;
         }
         let peer = keeper.peers.entry(from).or_default();
-        // A sealed frame may overtake the statement, and a plain one may be overtaken by it.
+        // A sealed frame may overtake the statement, and the statement may overtake a plain frame.
         let is_admitted = sealed != TimelineId::ZERO || peer.timeline == Some(sealed);
         if is_admitted && (peer.timeline != Some(sealed) || (!peer.is_reported && peer.process.is_some())) {
             (peer.timeline, peer.is_connected, keeper.has_news) = (Some(sealed), true, true);

@@ -1,6 +1,6 @@
 //! Which side must stop when hosts of different timelines meet. Pure functions.
 //!
-//! Invariant: of a restore and a recovery that know nothing of each other, the later of the two prevails.
+//! Invariant: if a restore and a recovery know nothing of each other, the later operation prevails.
 
 use crate::state::peers::timeline::record::{Ban, Notice, Record, RestorePlan, Statement};
 use crate::status::timeline::TimelineId;
@@ -19,7 +19,7 @@ pub(super) fn adopt(host: HostId, store: StoreId, theirs: &Record) -> Record {
     own
 }
 
-/// The peer whose timeline has replaced that of `host`.
+/// The peer whose timeline has replaced the timeline of `host`.
 ///
 /// A restore into empty directories does not know what it replaces, and may be a copy of a cluster that is still
 /// running. So its plan must name the host. If that host is on a restored timeline too, it must [give way](gives_way).
@@ -35,11 +35,11 @@ pub(super) fn successor<'a>(host: HostId, own: &Statement, heard: &Heard<'a>) ->
     })
 }
 
-/// Whether a host must stop on `store` because of the recovery that a peer tells of. `own` is what it would tell that
-/// peer.
+/// Whether a host must stop on `store` because of the recovery that a peer tells of. `own` is what the host would tell
+/// that peer.
 ///
-/// A restore brings lost hosts back, and a recovery gives up a restore of the hosts that it declares lost. So does each
-/// of two recoveries with the other.
+/// A restore brings lost hosts back, and a recovery gives up a restore of the hosts that it declares lost. Two
+/// recoveries can overrule each other in the same way.
 pub(super) fn is_lost(store: StoreId, own: &Notice, theirs: &Notice) -> bool {
     let (ours, said) = (&own.statement, &theirs.statement);
     if said.is_replaced || said.timeline().is_none() {
@@ -75,7 +75,7 @@ fn gives_way(host: HostId, own: &Record, theirs: &Record, heard: &Heard<'_>) -> 
     has_majority(&own.plan) || (has_majority(&theirs.plan) && !is_later && (is_earlier || !is_wider))
 }
 
-/// Whether the timeline of `later` is known to have begun after that of `earlier`.
+/// Whether the timeline of `later` is known to have begun after the timeline of `earlier`.
 pub(super) fn is_later(later: &Statement, earlier: &Statement) -> bool {
     let (Some(record), Some(id)) = (later.serving(), earlier.timeline()) else { return false };
     id == TimelineId::ZERO || record.earlier.contains(&id)

@@ -8,7 +8,8 @@ use longboat_raft::HostId;
 /// A host, and what it says about itself.
 type Side<'a> = (HostId, &'a Statement);
 
-/// Why the host of `own` refuses `peer`, whose timeline is not its own. `None` if one is about to join the other.
+/// Why the host of `own` refuses `peer`, which is on a different timeline. `None` if either host is about to join the
+/// other's timeline.
 pub(super) fn refusal(own: Side<'_>, peer: Side<'_>) -> Option<TimelineProblem> {
     let (cause, remedy) = match (own.1.timeline(), peer.1.timeline()) {
         _ if own.1.cluster.zip(peer.1.cluster).is_some_and(|(ours, theirs)| ours != theirs) => (

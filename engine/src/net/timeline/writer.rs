@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock, Weak};
 pub(super) struct Write(Arc<OnceLock<bool>>);
 
 impl Write {
-    /// Wakes `poller` when it ends.
+    /// Starts the write, and wakes `poller` when the write ends.
     pub(super) fn start(
         pool: &dyn Spawner,
         file: PeerFile,

@@ -21,7 +21,7 @@ impl Replica {
         voters
     }
 
-    /// Whether this replica votes, and the other voters on `hosts` are no quorum.
+    /// Whether this replica votes, and the other voters on `hosts` do not form a quorum.
     pub(crate) fn is_needed_for_quorum(&mut self, hosts: &[HostId]) -> bool {
         let others = self.available_voters(hosts);
         let lacks_majority = |voters: &BTreeSet<ReplicaId>| {

@@ -17,7 +17,7 @@ pub(super) struct Transfer {
     to: ReplicaId,
     /// This replica's core was asked.
     asked_here: bool,
-    /// The ID of the forwarded request. Responses to earlier ones, from another leader or for the same target, are
+    /// The ID of the forwarded request. Responses to earlier requests, from another leader or for the same target, are
     /// ignored.
     question: Option<u64>,
     again: Time,
@@ -105,7 +105,7 @@ impl Replica {
         for t in state.transfers.iter_mut().filter(|t| t.to == to && t.asked_here) {
             t.reply.resolve(match outcome {
                 TransferOutcome::Done if leads => Ok(Transferred { leader: to, term }),
-                // A new term has begun. If its leader is not the target, it is asked in turn.
+                // A new term has begun. If its leader is not the target, that leader is asked for the transfer next.
                 TransferOutcome::Done => {
                     t.asked_here = false;
                     continue;

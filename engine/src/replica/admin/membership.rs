@@ -13,7 +13,7 @@ use longboat_raft::{
 use longboat_rsm::{RequestError, Stage};
 use std::sync::Arc;
 
-/// Set in the sequence numbers of changes, to separate them from the contiguous ones of commands.
+/// Set in the sequence numbers of changes, to separate them from the contiguous sequence numbers of commands.
 const CHANGE_SEQUENCES: u64 = 1 << 63;
 
 /// A locally requested membership change.
@@ -81,19 +81,20 @@ impl ChangeState {
         match self {
             Self::Appended(term, index) if run.last() >= index => match run.first() <= index && run.term() == term {
                 true => ChangeOutcome::InEffect,
-                // Log matching: another term at its index means that it can never commit.
+                // Log matching: another term at the change's index means that the change can never commit.
                 false if run.first() <= index => ChangeOutcome::Dropped,
                 // The change's index was skipped without being handed to apply.
                 false => ChangeOutcome::Unknown,
             },
-            // Terms never decrease along the log, so it cannot follow a later term.
+            // Terms never decrease along the log, so the change cannot follow a later term.
             Self::Appended(term, _) if run.term() > term => ChangeOutcome::Dropped,
             Self::Forwarded(term, sequence, _) => {
                 let has = |run: &Run| run.entries().any(|e| e.kind == EntryKind::Config && e.sequence == sequence);
                 if run.has_config() && run.origin() == own && has(run) {
                     ChangeOutcome::InEffect
                 } else if run.term() > term {
-                    // Appended only by the leader of the term in which it was sent, before any entry of a later term.
+                    // A forwarded change is appended only by the leader of the term in which it was sent, before any
+                    // entry of a later term.
                     ChangeOutcome::Dropped
                 } else {
                     ChangeOutcome::Open
@@ -116,7 +117,8 @@ impl Replica {
                 Err(Refusal::Final(error)) => change.reply.resolve(Err(error)),
             }
         }
-        // Not at the commit, but after ready handling has published the membership, which the caller may read at once.
+        // Complete the change after ready handling has published the membership, instead of at the commit. The caller
+        // may read the membership at once.
         let members = self.core.membership();
         if change.progress == ChangeState::Leaving && !(members.is_joint() && members.auto_leave) {
             change.reply.resolve(Ok(self.changed()));

@@ -1,7 +1,7 @@
 //! A replica's pending admin requests: leader transfers, membership changes and replacements.
 //!
-//! A request that needs a leader waits for one. A leader passes it to its core. A follower forwards a change as a
-//! proposal and a transfer as a message; the leader's refusal carries its reason.
+//! A request that needs a leader waits until there is a leader. A leader passes the request to its core. A follower
+//! forwards a change as a proposal and a transfer as a message; the leader's refusal carries its reason.
 //!
 //! Invariants: a change succeeds when it has taken effect on this replica, and is refused only if it never will.
 //! A change is proposed again only if a later term proves that it was not appended, or as part of a replacement, whose
@@ -163,7 +163,7 @@ impl Replica {
         self.admin.get_or_insert_default().messages.push(message);
     }
 
-    /// Fails all requests on stop. Queued ones were never proposed; those in flight may have taken effect.
+    /// Fails all requests on stop. Queued requests were never proposed; requests in flight may have taken effect.
     pub(crate) fn admin_fail(&mut self, queued: &RequestError, under_way: &RequestError) {
         let Some(mut state) = self.admin.take() else { return };
         state.transfers.iter_mut().for_each(|transfer| transfer.fail(under_way));

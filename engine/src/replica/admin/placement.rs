@@ -46,7 +46,7 @@ impl Replica {
                     after.voters.contains(&old) || after.learners.contains(&old) || after.learners_next.contains(&old);
                 // A fenced member has lost its data, so its host is free.
                 let makes_way = !stays || after.promotions.get(new) == Some(&Some(old)) || fenced.contains(&old);
-                // The old member must stop before the new one starts, so the others must be a quorum.
+                // The old member must stop before the new member starts, so the remaining members must form a quorum.
                 remaining.remove(&old);
                 if !makes_way || remaining.len() <= before.voters.len() / 2 {
                     return Err(ChangeError::HostOccupied { replica: old, host });
@@ -56,8 +56,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Refuses a change that was forwarded to this leader if it misplaces a member, or a split that cannot begin now.
-    /// Returns whether it did.
+    /// Refuses a change that was forwarded to this leader if it misplaces a member. Also refuses a split that cannot
+    /// begin now. Returns whether the entry was refused.
     pub(crate) fn refuse_misplaced(&mut self, from: ReplicaId, run: &Run) -> bool {
         let is_valid = self.leads() && run.term() == self.core.term() && run.count() == 1;
         let Some(entry) = run.entries().next().filter(|_| is_valid) else { return false };

@@ -29,8 +29,8 @@ enum Step {
     Refused,
     /// The membership records the intent, and the leader carries it out.
     UnderWay,
-    /// Done, and waiting for the remaining members to know that durably. The time bounds the wait on a replica that may
-    /// never find out.
+    /// Done, and waiting for the remaining members to record the replacement durably. The time bounds the wait on a
+    /// replica that may never find out.
     Settling(Time),
 }
 
@@ -70,7 +70,7 @@ fn judge(what: &Replacement, m: &Membership) -> Decision {
     if m.voters.contains(&new) {
         return match (m.contains(old), m.voters.contains(&old)) {
             (false, _) if m.removed.contains(&old) => Decision::Done,
-            // The old one votes in the outgoing half only: the joint configuration is about to be left.
+            // The old replica votes in the outgoing half only: the joint configuration is about to be left.
             (true, false) if m.outgoing.contains(&old) => Decision::UnderWay,
             // The old replica was demoted to a non-voting member, and no removal is pending.
             (true, false) => Decision::Refused(ChangeError::NotAVoter(old)),
@@ -81,7 +81,7 @@ fn judge(what: &Replacement, m: &Membership) -> Decision {
         Some(Some(replaced)) if *replaced == old => Decision::UnderWay,
         Some(_) => Decision::Refused(ChangeError::Exists(new)),
         None if !m.voters.contains(&old) => Decision::Refused(ChangeError::NotAVoter(old)),
-        // Another replica is about to replace it.
+        // Another replica is about to replace the old replica.
         None if m.promotions.values().any(|replaced| *replaced == Some(old)) => {
             Decision::Refused(ChangeError::NotAVoter(old))
         }
@@ -89,7 +89,7 @@ fn judge(what: &Replacement, m: &Membership) -> Decision {
     }
 }
 
-/// Whether the new replica is a voter and the old one is removed.
+/// Whether the new replica is a voter and the old replica is removed.
 pub fn is_done(what: &Replacement, m: &Membership) -> bool {
     judge(what, m) == Decision::Done
 }
@@ -161,7 +161,8 @@ impl Replace {
         }
     }
 
-    /// Handles a refused forward. It may have been based on a stale membership, so that is inspected again.
+    /// Handles a refused forward. The change may have been based on a stale membership, so the membership is inspected
+    /// again.
     pub(crate) fn refused(&mut self, error: &RequestError) {
         match error {
             RequestError::ConfigRefused(why) if !is_transient(*why) => self.reply.resolve(Err(error.clone())),
@@ -210,14 +211,14 @@ impl Replace {
 
     /// Completes the request once a majority of the remaining members durably know of the replacement.
     ///
-    /// Invariant: after the reply, the group tolerates the loss of any minority. Before, only the leader may know that
-    /// the change is committed. If it and another member failed, the rest would wait for a majority of the old members,
-    /// one of which is permanently lost.
+    /// Invariant: after the reply, the group tolerates the loss of any minority. Before the reply, only the leader may
+    /// know that the change is committed. If the leader and another member failed, the rest would wait for a majority
+    /// of the old members, one of which is permanently lost.
     fn settle(&mut self, replica: &Replica, until: Time, now: Time) {
         let waited = until <= now && !replica.core.will_hear_who_may_go();
         match replica.core.removed_may_go() || waited {
             true => self.reply.resolve(Ok(replica.changed())),
-            // After that time it is rechecked on every new input.
+            // After `until`, the replacement is rechecked on every new input.
             false => self.step = Step::Settling(if until <= now { self.reply.deadline } else { until }),
         }
     }

@@ -1,7 +1,7 @@
 //! Waits at a leader for the end of a membership change, and hastens it.
 //!
 //! A core probes a new member, promotes it and confirms a removal at its heartbeats. A waiting request makes a
-//! heartbeat due as soon as one of these is possible.
+//! heartbeat due as soon as one of these steps is possible.
 //!
 //! Invariant: a request expedites each step once, so a step that fails cannot make the leader spin.
 
@@ -27,7 +27,7 @@ pub(super) struct Settle {
     member: Option<ReplicaId>,
     /// The latest step that was expedited, and the change that it followed.
     expedited: Option<(Index, Step)>,
-    /// When to look again whether the change is applied, which its confirmation needs.
+    /// When to check again whether the change is applied. The change can be confirmed only after it is applied.
     not_before: Time,
     reply: Reply<bool>,
 }

@@ -60,7 +60,7 @@ impl Replica {
             let refusal = SnapshotRefusal::CompactionIndex { asked, index };
             return reply.resolve(Err(RequestError::SnapshotRefused(refusal)));
         }
-        // The overhead counts entries, so large ones could fill the disk for good.
+        // The overhead counts entries, so large entries could fill the disk for good.
         let lacks_space = self.shared.host.budgets.disk().level() >= DiskLevel::Low;
         let default = if lacks_space { index } else { self.configured_compaction() };
         self.compact(cx, through.unwrap_or(default), Some(reply));
@@ -139,7 +139,7 @@ impl Replica {
         pinned.into_iter().chain(older).chain(sent).chain(behind).min_by_key(|(bound, _)| *bound)
     }
 
-    /// The lowest index from which a follower can still catch up, if this replica keeps its log for that.
+    /// The lowest index from which a follower can still catch up, if this replica keeps its log for lagging followers.
     fn follower_floor(&self) -> Option<Index> {
         let (host, members) = (&self.shared.host, self.core.membership());
         let cheap = self.shared.published.log_preferred_after().filter(|_| host.budgets.disk().has_room_for_logs())?;

@@ -1,6 +1,7 @@
 //! Step 3 of a snapshot: its record is written to the log store, and the files that it replaces are deleted.
 //!
-//! Invariant: files that a durable record refers to are deleted only after another durable record has replaced it.
+//! Invariant: files that a durable record refers to are deleted only after another durable record has replaced that
+//! record.
 
 use crate::events::ReplicaEvent;
 use crate::group::reason;
@@ -115,9 +116,9 @@ impl Replica {
         request.complete(Ok(SnapshotOutcome::Saved { index }));
     }
 
-    /// Sets up a starting replica's snapshots: the recorded one, the `older` ones on disk in ascending order, and the
-    /// one that its state machine must `recover` from. `recovered` says that the state machine already contains the
-    /// recorded one.
+    /// Sets up a starting replica's snapshots: the recorded snapshot, the `older` snapshots on disk in ascending order,
+    /// and the snapshot that the state machine must `recover` from. `recovered` says that the state machine already
+    /// contains the recorded snapshot.
     pub(crate) fn restore_snapshots(
         &mut self,
         io: &SnapshotIo,
@@ -149,7 +150,8 @@ impl Replica {
         !request.is_from_client() && self.has_redundant_file()
     }
 
-    /// Has such a snapshot replaced by one that holds only metadata. That needs a later index for its name.
+    /// Arranges for a redundant snapshot file to be replaced by a snapshot that holds only metadata. The replacement
+    /// needs a later index for its name.
     pub(super) fn replace_redundant_file(&self) {
         if self.has_redundant_file() {
             self.shared.hasten_snapshot();
@@ -192,8 +194,8 @@ impl Replica {
         }
     }
 
-    /// Deletes an unused snapshot, unless another one at the same index, and so with the same name and content, is in
-    /// use.
+    /// Deletes an unused snapshot, unless another snapshot at the same index is in use. Snapshots at one index have the
+    /// same name and content.
     pub fn discard_snapshot(&self, io: &SnapshotIo, index: Index) {
         if !self.snapshots.refers_to(index) && !self.cold.older.contains(&index) && !self.has_unsynced(index) {
             io.remove_one(self.config.group, self.config.replica, index);

@@ -29,8 +29,8 @@ impl Replica {
             request.refuse(&self.shared, RequestError::SnapshotRefused(SnapshotRefusal::PoolStalled));
             return false;
         }
-        // Saves are ordered by the log bytes that they free. One that a follower waits for goes first, even if it frees
-        // none.
+        // Saves are ordered by the log bytes that they free. A save that a follower waits for goes first, even if it
+        // frees none.
         let freed = if request.is_urgent { u64::MAX } else { self.snapshots.unsaved_bytes(self.sending.log_bytes()) };
         if request.is_from_client() {
             let permits = if request.export_to().is_some() { &cx.io.export_permits } else { &cx.io.save_permits };

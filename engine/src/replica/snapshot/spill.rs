@@ -2,8 +2,8 @@
 //!
 //! Otherwise the entries that wait for the state machine would fill its share of memory. It would pause replication,
 //! fall behind the leader's log and need another snapshot. So it *spills* until it has loaded the snapshot and replayed
-//! the entries that came meanwhile. Meanwhile it leads only if no other voter can be elected, and only until one has
-//! its log.
+//! the entries that came meanwhile. Meanwhile it leads only if no other voter can be elected, and only until another
+//! voter has its log.
 //!
 //! Invariant: a state machine that never catches up cannot fill the disk. Beyond a bound, entries wait in memory again.
 
@@ -12,14 +12,14 @@ use crate::replica::Replica;
 use crate::state::flow::budgets::Budgets;
 use longboat_raft::{Index, Role};
 
-/// The backlog that stays in memory. It is less if that is much of a replica's share.
+/// The backlog that stays in memory. Less is kept if this size is a large part of a replica's memory share.
 const BACKLOG_BYTES_MAX: usize = 4 << 20;
 /// The most bytes that are spilled. They also stay below the free disk space.
 const SPILLED_BYTES_MAX: u64 = 64 << 30;
 
 /// The progress of a follower that spills. It replays in rounds, each of which applies what was committed before it.
 pub(crate) struct Spill {
-    /// The bytes appended to the log when spilling began, and when this round did.
+    /// The bytes appended to the log when spilling began, and when the current round began.
     began_bytes: u64,
     round_bytes: u64,
     round_end: Index,

@@ -21,11 +21,11 @@ pub struct SnapshotState {
     saves: u32,
     /// Saves that have ended, and wait for the state machine's sync.
     unsynced: u32,
-    /// The last request leaves the time of that sync to the state machine.
+    /// The last request leaves the time of the state machine's sync to the state machine.
     is_unawaited: bool,
     /// The latest save is an export.
     exporting: bool,
-    /// The last request only replaces a file, so it compacts nothing and cannot stand in for a client's.
+    /// The last request only replaces a file, so it compacts nothing and cannot stand in for a client's request.
     only_replaces: bool,
     /// An automatic save has met a running save, and is repeated after the last of those saves.
     pub(super) is_overdue: bool,
@@ -143,7 +143,8 @@ impl SnapshotState {
         std::mem::replace(&mut self.last_request, index)
     }
 
-    /// Whether the newest snapshot is at `index`, and was saved only to replace a file. It then counts as a client's.
+    /// Whether the newest snapshot is at `index`, and was saved only to replace a file. If so, the snapshot now counts
+    /// as requested by a client.
     pub(super) fn adopt_replacement(&mut self, index: Index) -> bool {
         let is_own = self.intact().is_some_and(|newest| newest.meta.pos.index == index && !newest.resets_log);
         is_own && std::mem::take(&mut self.only_replaces)
@@ -165,7 +166,7 @@ impl SnapshotState {
 
     /// Undoes the request of a save that has ended without a snapshot.
     pub(super) fn save_failed(&mut self, index: Index, previous: Index, export: bool) {
-        // A leader's snapshot that was installed meanwhile is newer than both.
+        // A leader's snapshot that was installed meanwhile is newer than this request and the previous request.
         if !export && self.last_request == index {
             self.last_request = previous;
         }

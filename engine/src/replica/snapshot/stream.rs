@@ -70,7 +70,7 @@ impl Replica {
         let index = self.core.handed();
         let is_useful =
             self.core.membership().contains(to) && index >= self.core.snapshot_floor(to) && !index.is_zero();
-        // A state machine has one streamed view at a time.
+        // A state machine has at most one streamed view at a time.
         if is_useful && self.sending.is_under_way() {
             io.sends.note_waiter(self.config.group, to);
         }

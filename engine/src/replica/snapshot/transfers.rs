@@ -2,9 +2,10 @@
 //!
 //! Invariant: the entries after a snapshot are retained until its receiver has caught up; otherwise it would need
 //! another snapshot. If they grow too large, the transfer is aborted and a newer snapshot is sent. A transfer that
-//! outpaces the log is never aborted, since a newer one would take as long.
+//! outpaces the log is never aborted, since a transfer of a newer snapshot would take as long.
 //!
-//! The receiver catches up in rounds, each through the entries that existed when it began. The bound applies to each.
+//! The receiver catches up in rounds, and each round covers the entries that existed when it began. The bound applies
+//! to each round.
 
 use longboat_raft::lazy_box::{Emptied, LazyBox};
 use longboat_raft::{Index, ReplicaId};
@@ -20,7 +21,7 @@ const ROUND_BYTES_MAX: u64 = 16 << 10;
 struct RetainedLog {
     to: ReplicaId,
     index: Index,
-    /// The total bytes appended when the transfer began, and then when the current round did.
+    /// The total bytes appended when the transfer began, and then when the current round began.
     log_bytes: u64,
     /// Bytes that the receiver has.
     received: Arc<AtomicU64>,
@@ -37,7 +38,7 @@ impl RetainedLog {
 
 #[derive(Debug, Default)]
 pub(crate) struct OutgoingSnapshots {
-    /// The bytes appended to the log in this incarnation.
+    /// The bytes appended to the log since the replica started.
     log_bytes: u64,
     transfers: LazyBox<Transfers>,
 }
@@ -98,7 +99,7 @@ impl OutgoingSnapshots {
         self.log_bytes += bytes;
     }
 
-    /// The bytes appended to the log in this incarnation.
+    /// The bytes appended to the log since the replica started.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.log_bytes
     }
@@ -138,8 +139,8 @@ impl OutgoingSnapshots {
         self.transfers.list.iter().any(|one| matched(one.to).is_none_or(|matched| one.is_over(matched)))
     }
 
-    /// Releases the log of followers that have caught up. Returns those whose transfers retain too much and must be
-    /// aborted. The log ends at `last`.
+    /// Releases the log of followers that have caught up. Returns the followers whose transfers retain too much and
+    /// must be aborted. The log ends at `last`.
     pub(crate) fn settle(&mut self, last: Index, matched: impl Fn(ReplicaId) -> Option<Index>) -> Vec<ReplicaId> {
         let (now, mut late) = (self.log_bytes, Vec::new());
         let Some(transfers) = self.transfers.get_mut() else { return late };
@@ -155,7 +156,7 @@ impl OutgoingSnapshots {
                 late.push(one.to);
             }
             if one.arrived.is_some() {
-                // Entries that the follower has need not be retained.
+                // The entries that the follower already has do not need to be retained.
                 one.index = one.index.max(matched);
             }
             !too_much

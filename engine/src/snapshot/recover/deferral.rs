@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// The first delay, and how often it doubles.
 const DELAY_NANOS: u64 = 10_000_000;
 const DOUBLINGS_MAX: u32 = 5;
-/// A warning is logged after each this many deferrals: about 10 seconds.
+/// A warning is logged once per this many deferrals, which is about every 10 seconds.
 const DEFERRALS_PER_WARNING: u32 = 32;
 
 /// What is repeated.

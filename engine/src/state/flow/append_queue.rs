@@ -1,11 +1,13 @@
 //! Shares the append window of one peer host fairly between the groups of all step workers.
 //!
 //! This is fair queueing by bytes: an append is ranked by the virtual time at which it would end if all waiting groups
-//! sent at the same rate. So a group with little to send overtakes those with a backlog, and none starves. Groups wait
-//! here without their entries, and only a few at a time may read theirs from disk, which bounds the memory.
+//! sent at the same rate. So a group with little to send overtakes the groups with a backlog, and no group starves.
+//! Groups wait here without their entries, and only a few at a time may read their entries from disk, which bounds the
+//! memory.
 //!
 //! The shortest backlog is read first. A member that has caught up is sent new entries from memory, so the reads that
-//! remain diminish. If all members advanced in turn, every new entry would need a read for as long as any did.
+//! remain diminish. If all members advanced in turn, every new entry would need a read for as long as any member was
+//! behind.
 //!
 //! Invariant: an append is admitted out of order only if it leaves room for all that rank before it.
 
@@ -49,7 +51,7 @@ pub(crate) struct Position {
     at: SlotRef,
     sender: Option<(u64, u64)>,
     reader: Option<(u64, u64)>,
-    /// The virtual end time of its last append.
+    /// The virtual end time of the group's last append.
     end_bytes: u64,
 }
 
@@ -122,7 +124,7 @@ impl AppendQueue {
         self.window.sent(now, bytes)
     }
 
-    /// An append starts when the group's previous one ends.
+    /// An append starts when the group's previous append ends.
     fn end_of(&self, position: &Position, bytes: usize) -> u64 {
         position.end_bytes.clamp(self.share_bytes, self.share_bytes + LEAD_BYTES_MAX) + bytes as u64
     }

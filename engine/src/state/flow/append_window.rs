@@ -38,7 +38,7 @@ struct InFlight {
     id: AppendId,
     bytes: u64,
     sent_at: Time,
-    /// The window's `delivered` when it was sent.
+    /// The window's `delivered` when the append was sent.
     delivered: Delivered,
     /// This append was the first after a drain.
     measures_latency: bool,
@@ -103,7 +103,7 @@ impl AppendWindow {
         if self.draining {
             return 0;
         }
-        // An entry may be larger than the window. Estimating how much of it has arrived lets the next one follow
+        // An entry may be larger than the window. Estimating how much of it has arrived lets the next entry follow
         // without a gap.
         let arrived = scale(self.bytes_per_s.unwrap_or(0), now.nanos_since(self.delivered.at), NANOS_PER_S);
         self.size_bytes().saturating_sub(self.in_flight_bytes - arrived.min(oldest.bytes)) as usize

@@ -3,11 +3,11 @@
 //! A quorum commits without its slowest voter, which under sustained load would fall behind for good. The peer's *debt*
 //! is the committed bytes that such voters have not been sent. While it is high, their groups get `SHARE_PERCENT` of
 //! the rate at which the peer acknowledges, and the rest repays the debt. A peer that is too slow for that is
-//! *lagging*, and is not waited for. One that is not far too slow gets a trial first, since the writes themselves may
-//! be what starves it. Only groups that owe the peer entries are measured or delayed.
+//! *lagging*, and is not waited for. A peer that is only somewhat too slow gets a trial first, since the writes
+//! themselves may be starving that peer. Only groups that owe the peer entries are measured or delayed.
 //!
-//! Invariants: the rate is at least half of the one measured before the throttling. A delay ends with time, not with an
-//! acknowledgement, and a throttling ends by itself, so a wrong count cannot stop writes.
+//! Invariants: the rate is at least half of the rate measured before the throttling. A delay ends with time, not with
+//! an acknowledgement, and a throttling ends by itself, so a wrong count cannot stop writes.
 
 use longboat_raft::Time;
 
@@ -19,7 +19,7 @@ const SHARE_PERCENT: u64 = 80;
 const DEBT_BYTES_HIGH: u64 = 1 << 20;
 /// The debt at which the peer has caught up.
 const DEBT_BYTES_LOW: u64 = 128 << 10;
-/// Writes are never slowed below this rate. The demand is unknown while they are, and may have grown.
+/// Writes are never slowed below this rate. The demand is unknown while writes are slowed, and may have grown.
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 /// How long writes are slowed before the demand is measured again.
 const THROTTLE_NANOS_MAX: u64 = 10 * NANOS_PER_S;
@@ -42,7 +42,8 @@ pub(crate) struct CatchUp {
     reviewed_at: Option<Time>,
     acknowledged: Rate,
     appended: Rate,
-    /// The consecutive reviews in which slowing writes would have helped, and in which the peer was too slow for that.
+    /// The number of consecutive reviews in which slowing writes would have helped, and the number in which the peer
+    /// was too slow for throttling to help.
     behind_reviews: u8,
     slow_reviews: u8,
     throttle: Option<Throttle>,
@@ -100,8 +101,8 @@ impl CatchUp {
         self.acknowledged.bytes += bytes;
     }
 
-    /// Counts bytes that such a group has appended. Returns when it may append more, if writes are slowed. Groups that
-    /// wait until then take turns.
+    /// Counts bytes that were appended by a group that owes the peer entries. Returns when the group may append more,
+    /// if writes are slowed. Groups that wait until then take turns.
     pub(crate) fn appended(&mut self, now: Time, bytes: u64) -> Option<Time> {
         self.appended.bytes += bytes;
         let nanos = bytes.saturating_mul(NANOS_PER_S) / self.admitted_bytes_per_s()?;

@@ -2,10 +2,10 @@
 //!
 //! - Below one and a half times the reserve, the log store frees all the space that it can.
 //! - Below the reserve, local proposals other than deletions are refused, and leaders move to other hosts.
-//! - Below half of it, deletions and appends are refused too, and leaders are notified. The rest is for votes,
+//! - Below half of the reserve, deletions and appends are refused too, and leaders are notified. The rest is for votes,
 //!   membership changes, snapshots (which allow compaction) and other work that helps.
-//! - Below a quarter, saves and incoming snapshots are aborted: one could fill the disk, which fails the store and the
-//!   host.
+//! - Below a quarter, saves and incoming snapshots are aborted: a snapshot could fill the disk, which fails the store
+//!   and the host.
 //!
 //! Invariants: proposals and appends resume automatically, once the free space is well above the threshold that stopped
 //! them or has stayed above it for a while. A worker updates its replicas in the round that sees the change.
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 const RELIEF_PERCENT: u64 = 125;
 /// The time above a threshold after which its restriction is lifted anyway: a small volume may never have more space.
 const RELIEF_NANOS: u64 = 3_000_000_000;
-/// The free space that logs for absent followers leave, however small the reserve is.
+/// The free space that must remain when logs are kept for absent followers, however small the reserve is.
 const LOG_ROOM_BYTES_MIN: u64 = 256 << 20;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -125,7 +125,8 @@ impl DiskSpace {
         }
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
         self.level.store(level as u8, Ordering::Relaxed);
-        // With one threshold, the log store would delete a spare segment below it, and create it again above.
+        // With a single threshold, the log store would delete a spare segment below the threshold, and create the
+        // segment again above it.
         let reclaim_below = self.reserve_bytes / 2 * if self.needs_reclaim() { 4 } else { 3 };
         self.needs_reclaim.store(free_bytes < reclaim_below, Ordering::Relaxed);
         self.blocks_snapshots.store(free_bytes < self.kept_bytes(), Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! Holds keep new commands in their client queues while a backup takes its moment. `step::held` applies the holds.
+//! Holds keep new commands in their client queues while a backup fixes the moment that it captures. `step::held`
+//! applies the holds.
 //!
 //! Invariants: a hold is neither stored nor replicated, and ends by itself at its deadline. No hold covers the catalog.
 //! No safety property depends on a hold.

@@ -3,7 +3,7 @@
 //! Over the cache budget, replicas take turns to evict durable, applied entries; followers that need them are served
 //! from the store. Unapplied entries cannot be evicted, so over the limit proposals are refused as busy and, beyond
 //! `APPENDS_PERCENT` of the limit, so are appends. That threshold is higher so that hosts full of their own proposals
-//! still accept each other's, which could otherwise never be applied.
+//! still accept each other's appends, which could otherwise never be applied.
 //!
 //! Refusal ends well below the limit, so eviction continues in every round until then. Otherwise replicas that are each
 //! within their own cache limit could keep the host refusing forever. Applying makes more entries evictable without
@@ -30,8 +30,8 @@ const APPENDS_PERCENT: u64 = 200;
 /// A follower with unapplied entries refuses appends above the limit divided by this. Otherwise one stalled state
 /// machine could use the whole budget and block all clients of the host.
 const OF_ONE_GROUP: u64 = 4;
-/// The bytes that a chunk, or a replica's forwarded proposals, may take without a charge. Copying as many takes far
-/// longer than a charge.
+/// The bytes that a chunk, or a replica's forwarded proposals, may take without a charge. Copying this many bytes takes
+/// far longer than a charge.
 pub(crate) const UNCHARGED_BYTES_MAX: usize = 32 << 10;
 /// A queue above the limit divided by this has piled up, even if its group has a leader.
 const OF_ONE_QUEUE: u64 = 16;
@@ -130,7 +130,7 @@ impl LogMemory {
     }
 }
 
-/// The part of its host's queued bytes that some proposals take, until it is dropped.
+/// The share of some proposals in their host's queued bytes. Dropping the charge releases the share.
 #[derive(Debug, Default)]
 pub struct QueueCharge {
     bytes: usize,

@@ -10,16 +10,16 @@ use longboat_rsm::measure::StageTimes;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The time between two lines.
+/// The time between two log lines.
 const INTERVAL_NANOS: u64 = 5_000_000_000;
 
 /// The slow requests of one kind.
 #[derive(Debug, Default)]
 pub(super) struct SlowRequests {
     total: AtomicU64,
-    /// The total at the last line.
+    /// The total number of slow requests when the last line was logged.
     logged: AtomicU64,
-    /// The earliest time of the next.
+    /// The earliest time at which the next line may be logged.
     next: AtomicU64,
 }
 

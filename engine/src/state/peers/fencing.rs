@@ -6,7 +6,8 @@
 //! member's store if it was known when the member was added. Otherwise, as after an import, the member is *bound* to
 //! the first store that its host presents.
 //!
-//! A wiped host can also bootstrap an initial member again after that was removed, so its ID is fenced too.
+//! A wiped host can also bootstrap an initial member again after the member was removed, so that member's ID is fenced
+//! too.
 //!
 //! The table also holds each store's last known position, for the rollback check (see [`super::incarnations`]).
 //!
@@ -48,14 +49,14 @@ struct PeerRecord {
     standing: StorePosition,
     /// Keyed by epoch, since an import may reuse a replica ID.
     fenced: BTreeSet<Name>,
-    /// Members with no store in their membership, which are bound to this one.
+    /// Members with no store in their membership, which are bound to the peer's current store.
     bound: BTreeSet<Name>,
     /// The peer has presented its store and stayed connected since.
     is_shown: bool,
 }
 
 impl PeerRecord {
-    /// Whether a member on this peer is fenced. `store` is the one that its membership records, if any.
+    /// Whether a member on this peer is fenced. `store` is the store that its membership records, if any.
     fn fences(&self, name: Name, store: StoreId) -> bool {
         let is_recorded = !store.is_zero() && store != STORE_NOT_KNOWN;
         self.fenced.contains(&name) || (is_recorded && store != self.standing.store)
@@ -92,7 +93,7 @@ pub struct PeerStores {
     bytes: AtomicU64,
     /// Groups with members to bind once their host presents its store. Changed only with the table locked.
     waiting: Mutex<BTreeMap<HostId, BTreeSet<GroupId>>>,
-    /// The groups present at start-up have been scanned for such members.
+    /// The groups present at start-up have been scanned for members that wait to be bound.
     is_searched: AtomicBool,
 }
 
@@ -288,8 +289,8 @@ impl PeerStores {
         members.hosts.iter().filter(is_fenced).map(|(replica, _)| *replica).collect()
     }
 
-    /// Whether a former member is fenced. It may then belong to a group that wiped hosts have begun anew, which has the
-    /// same history, and repeats the terms and indexes of the real one.
+    /// Whether a former member is fenced. The member may then belong to a group that wiped hosts have begun anew. Such
+    /// a group has the same history, and repeats the terms and indexes of the real group.
     pub(crate) fn is_former_member_fenced(&self, host: HostId, name: Name, initial: &Membership) -> bool {
         let (.., replica) = name;
         let member = initial.hosts.get(&replica).filter(|member| member.host == host);
@@ -298,7 +299,7 @@ impl PeerStores {
     }
 
     /// The store that a member is held to, or [`STORE_NOT_KNOWN`]. A member that is not bound yet may be on a later
-    /// store than the last that its host has presented.
+    /// store than the last store that its host has presented.
     pub fn store_of(&self, group: GroupId, epoch: GroupEpoch, replica: ReplicaId, member: Member) -> StoreId {
         let is_held = |known: &&PeerRecord| {
             member.store.is_zero()
@@ -308,8 +309,9 @@ impl PeerStores {
         Some(held.unwrap_or(member.store)).filter(|store| !store.is_zero()).unwrap_or(STORE_NOT_KNOWN)
     }
 
-    /// Prepares for a new replica on the host `own`, which has none of the group. If the quorum that has added it must
-    /// include fenced members, it could never follow the group. It then knows as little of them as any other new host.
+    /// Prepares for a new replica on the host `own`, which has no replica of the group. If the quorum that added the
+    /// replica must include fenced members, the replica could never follow the group. In that case the host forgets
+    /// that those members are fenced, and knows as little of them as any other new host.
     pub fn prepare_join(&self, own: HostId, group: GroupId, epoch: GroupEpoch, members: &Membership) {
         let fenced = self.fenced(group, epoch, members);
         if fenced.is_empty() || !is_blocked(members, |id| fenced.contains(&id) || members.host_of(id) == Some(own)) {
@@ -326,7 +328,7 @@ impl PeerStores {
         members.hosts.values().any(|member| member.store == STORE_NOT_KNOWN)
     }
 
-    /// Binds members of unknown store to the one that their host presents. Called both when a store is presented and
+    /// Binds members of unknown store to the store that their host presents. Called both when a store is presented and
     /// when members become known, so the order does not matter.
     pub(crate) fn bind(&self, group: GroupId, epoch: GroupEpoch, members: &Membership) {
         if !Self::has_unknown(members) {
@@ -350,8 +352,8 @@ impl PeerStores {
         }
     }
 
-    /// Whether new bindings need a write. True only once until that begins, since thousands of groups may start one by
-    /// one.
+    /// Whether new bindings need a write. True only once until the write begins, since thousands of groups may start
+    /// one by one.
     pub(crate) fn needs_persist(&self) -> bool {
         self.dirty.load(Ordering::Relaxed) && !self.persist_scheduled.swap(true, Ordering::AcqRel)
     }
@@ -421,8 +423,8 @@ impl PeerStores {
         self.table.read().get(&host).map(|known| known.standing)
     }
 
-    /// Handles a peer's incarnation. Returns the position that it must confirm, unless it is the first or the latest
-    /// one seen.
+    /// Handles a peer's incarnation. Returns the position that the peer must confirm, unless the incarnation is the
+    /// first or the latest that was seen.
     pub(crate) fn shown(&self, host: HostId, incarnation: u64) -> Option<StorePosition> {
         let mut table = self.table.write();
         let known = table.get_mut(&host)?;
@@ -433,7 +435,7 @@ impl PeerStores {
         (before.incarnation != incarnation).then_some(before)
     }
 
-    /// Records a peer's position. Returns the known one if that is higher.
+    /// Records a peer's position. Returns the known position if the known position is higher.
     pub(crate) fn heard(&self, host: HostId, incarnation: u64, place: u64) -> Option<StorePosition> {
         let mut table = self.table.write();
         let known = table.get_mut(&host)?;
@@ -453,8 +455,8 @@ impl PeerStores {
         }
     }
 
-    /// Records a peer's store, and compares it with the previous one. `members` lists the memberships of this host's
-    /// groups.
+    /// Records a peer's store, and compares it with the peer's previous store. `members` lists the memberships of this
+    /// host's groups.
     fn seen(&self, host: HostId, store: StoreId, members: impl FnOnce() -> Vec<Memberships>) -> Seen {
         let is_as_before = |known: &PeerRecord| known.standing.store == store && known.is_shown;
         if store.is_zero() || self.table.read().get(&host).is_some_and(is_as_before) {
@@ -483,7 +485,7 @@ impl PeerStores {
     }
 }
 
-/// How a peer's store compares with the recorded one.
+/// How a peer's store compares with the recorded store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
     AsBefore,
@@ -497,7 +499,7 @@ enum Seen {
 
 impl HostShared {
     /// Binds the members that waited for this peer's store. All groups are scanned only once per process, and later
-    /// only those known to wait, since reconnects are frequent and groups many.
+    /// only the groups known to wait, since reconnects are frequent and groups many.
     fn bind_members_of(&self, host: HostId) {
         if !self.stores.is_searched.swap(true, Ordering::AcqRel) {
             let all = self.registry.memberships();

@@ -24,12 +24,12 @@ pub(super) struct PeerHealth {
     /// The peer's sync latency (0 if unknown) and the age of its oldest pending write, as of its last heartbeat.
     sync_nanos: u64,
     writing_nanos: u64,
-    /// As of its last heartbeat, it hears nothing from this host.
+    /// As of its last heartbeat, the peer hears nothing from this host.
     suspects_this_host: bool,
 }
 
 impl PeerHealth {
-    /// The part that replicas keep a copy of, as suspicions of their members.
+    /// The part of the peer's health that replicas keep a copy of, as suspicions of their members.
     fn stalls(&self) -> (StalledWorkers, bool) {
         (self.stalled, self.reported == HostHealth::Unfit(HealthCause::DiskStalled))
     }

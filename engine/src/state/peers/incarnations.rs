@@ -5,8 +5,8 @@
 //! - Each open of the directory gets an increasing number, the *incarnation*. Before any peer sees it, it is persisted
 //!   in the file `openings` with the journal's position (`place`).
 //! - Host heartbeats carry the durable position. Peers remember the incarnation and its highest position. On seeing
-//!   another incarnation they ask whether the store had the previous one, and that position when the next began. They
-//!   fence the host until it confirms (see `net::failure_detector`).
+//!   another incarnation they ask whether the store had the previous incarnation, and had reached that position when
+//!   the next incarnation began. They fence the host until it confirms (see `net::failure_detector`).
 //! - A host that cannot confirm marks its directory permanently and stops serving. Its replicas must be replaced.
 //!
 //! This suffices because every promise of a replica rests on a journal record, and the position counts the records of
@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 const FILE: &str = "openings";
 const MAGIC: [u8; 8] = *b"LBOPENS1";
-/// The most incarnations kept. Checks of earlier ones use the starting position of the oldest.
+/// The most incarnations kept. Checks of earlier incarnations use the starting position of the oldest kept incarnation.
 const INCARNATIONS_MAX: usize = 1024;
 const FRONT_BYTES: usize = 16;
 const INCARNATION_BYTES: usize = 16;
@@ -62,7 +62,7 @@ pub struct Incarnations {
 }
 
 impl Incarnations {
-    /// Begins an incarnation with the journal at `place`. Uses `incarnation` if it exceeds all earlier ones.
+    /// Begins an incarnation with the journal at `place`. Uses `incarnation` if it exceeds all earlier incarnations.
     ///
     /// # Errors
     /// If the directory is marked as rolled back, or the file is corrupt or cannot be read or written.
@@ -126,7 +126,7 @@ impl Incarnations {
     fn has(&self, heard: StorePosition) -> bool {
         let at = self.list.partition_point(|o| o.incarnation < heard.incarnation);
         match self.list.get(at) {
-            // Compare with where that incarnation ended, or with the current position if it has not.
+            // Compare with where that incarnation ended, or with the current position if the incarnation has not ended.
             Some(o) if o.incarnation == heard.incarnation => {
                 heard.place <= self.list.get(at + 1).map_or_else(|| self.place(), |next| next.began_at)
             }

@@ -46,16 +46,16 @@ pub enum DrainProgress {
     Moving,
     /// Some leaders wait for a successor to catch up.
     Waiting,
-    /// No leader is left, or those left have no successor.
+    /// No leader is left, or the remaining leaders have no successor.
     Done,
 }
 
 /// The groups of one step worker that depend on this host.
 #[derive(Debug, Default)]
 pub struct DrainSurvey {
-    /// The groups that it leads.
+    /// The groups that the worker's replicas lead.
     pub leaders: Vec<GroupId>,
-    /// The groups whose other available voters are no quorum.
+    /// The groups whose other available voters do not form a quorum.
     pub quorum_at_risk: Vec<GroupId>,
 }
 
@@ -72,7 +72,7 @@ pub struct Leadership {
     draining: AtomicBool,
     /// Increases whenever the workers must review their leaders.
     request: AtomicU64,
-    /// Each worker's progress, and the request that it is about.
+    /// Each worker's progress, and the request to which the progress applies.
     progress: Mutex<Vec<(u64, DrainProgress)>>,
     leaders: AtomicU32,
     moved: AtomicU64,
@@ -149,7 +149,7 @@ impl Leadership {
         !self.quotas.lock().is_empty()
     }
 
-    /// Offers a leader to the hosts with a quota, largest first, and charges the one for which `give` returns true.
+    /// Offers a leader to the hosts with a quota, largest first, and charges the host for which `give` returns true.
     pub(crate) fn spend_quota(&self, mut give: impl FnMut(HostId) -> bool) -> bool {
         let mut quotas = self.quotas.lock();
         let mut hosts: Vec<(HostId, u32)> = quotas.iter().map(|(host, left)| (*host, *left)).collect();
@@ -190,7 +190,7 @@ impl HostShared {
     /// Whether balancing may move this replica's leadership.
     pub(crate) fn balances_leader_of(&self, group: GroupId, replica: ReplicaId) -> bool {
         let is_of_factory = || self.factories.machine_of(group, replica).is_some_and(|it| !self.factories.merges(&it));
-        // The catalog is no load, and each new leader starts the controller's delays again.
+        // The catalog causes no significant load, and each new leader starts the controller's delays again.
         !self.factories.is_catalog(group)
             && self.leadership.balancing.get().is_some_and(|&(_, scope)| scope == Scope::All || is_of_factory())
     }
@@ -209,8 +209,8 @@ impl HostHealth {
         }
     }
 
-    /// Whether the host gives its leaders away. After a stall it keeps those that it still has: otherwise, when all
-    /// hosts have stalled together, the first to be fit again would get them all.
+    /// Whether the host gives its leaders away. After a stall it keeps its remaining leaders. Otherwise, when all hosts
+    /// have stalled together, the first host to be fit again would get all leaders.
     pub(crate) fn sheds_leaders(self) -> bool {
         self.willingness() == Willingness::Unwilling
             || matches!(
@@ -221,7 +221,7 @@ impl HostHealth {
 }
 
 impl HostShared {
-    /// Starts or ends a drain. Starting one again retries the remaining leaders at once.
+    /// Starts or ends a drain. Starting a drain again retries the remaining leaders at once.
     pub fn set_draining(&self, draining: bool) {
         self.leadership.draining.store(draining, Ordering::SeqCst);
         self.leadership.quotas.lock().clear();

@@ -1,6 +1,6 @@
 //! The state of the connections to each peer, for diagnoses and connection events. Failure detection does not use it.
 //!
-//! Invariant: an event reports a change, so neither a peer's other lanes nor repeated attempts cause further ones.
+//! Invariant: an event reports a change, so neither a peer's other lanes nor repeated attempts cause further events.
 
 use crate::events::HostEvent;
 use crate::state::HostShared;
@@ -19,9 +19,9 @@ pub(crate) struct Link {
     state: State,
     /// The peer's incarnation in its last handshake.
     incarnation: u64,
-    /// When its last heartbeat arrived, and from which incarnation.
+    /// When the peer's last heartbeat arrived, and from which incarnation.
     heartbeat: Option<(Time, u64)>,
-    /// When it last stated that it belongs to this cluster, but not to this timeline.
+    /// When the peer last stated that it belongs to this cluster, but not to this timeline.
     stated_apart_at: Option<Time>,
 }
 

@@ -68,26 +68,28 @@ impl QuiesceSums {
 pub struct Peer {
     /// The host.
     pub host: HostId,
-    /// Replicas here whose group has a member there.
+    /// The number of replicas on this host whose group has a member on the peer.
     pub shares: AtomicU64,
     /// Local leaders with a delegated or quiesced member on the peer.
     pub led: QuiesceSums,
     /// Delegated or quiesced local followers with their leader on the peer.
     pub followed: QuiesceSums,
-    /// Nothing was received from it for an election timeout.
+    /// Nothing was received from the peer for an election timeout.
     pub suspected: AtomicBool,
-    /// The suspicion applies to the groups with an election timeout up to this, in nanoseconds. Zero without one.
+    /// The suspicion applies to the groups with an election timeout up to this value, in nanoseconds. Zero if the peer
+    /// is not suspected.
     silent_nanos: AtomicU64,
-    /// Flow control for the appends to it.
+    /// Flow control for the appends to the peer.
     pub(crate) appends: Mutex<AppendQueue>,
-    /// The committed entries that its voters lack.
+    /// The committed entries that the peer's voters lack.
     pub(crate) catch_up: Mutex<CatchUp>,
     started: Mutex<Starts>,
     health: Mutex<health::PeerHealth>,
 }
 
 impl Peer {
-    /// The peer's highest known start count. A stop notice with a lower one may be stale, regardless of arrival order.
+    /// The peer's highest known start count. A stop notice with a lower count may be stale, regardless of arrival
+    /// order.
     pub(crate) fn started(&self) -> Starts {
         *self.started.lock()
     }
@@ -135,7 +137,7 @@ impl PeerTable {
         self.peers.read().values().filter(|p| p.shares.load(Ordering::Relaxed) > 0).map(|p| p.host).collect()
     }
 
-    /// Gets or creates a peer. There are as many as the memberships name hosts.
+    /// Gets or creates a peer. There is one peer for each host that the memberships name.
     pub fn peer(&self, host: HostId) -> Arc<Peer> {
         if let Some(peer) = self.peers.read().get(&host) {
             return Arc::clone(peer);
@@ -284,13 +286,13 @@ impl std::fmt::Debug for PeerTable {
 /// Sorts an election timeout after all others.
 const LAST_RESORT: u64 = 1 << 63;
 
-/// A replica's election timeout as the peer table counts it. The catalog's counts only if no other group runs, since
-/// it would make the host suspect its peers sooner than the application's groups allow.
+/// A replica's election timeout as the peer table counts it. The catalog's timeout counts only if no other group runs,
+/// since it would make the host suspect its peers sooner than the application's groups allow.
 pub(crate) fn counted_timeout(is_catalog: bool, timeout_nanos: u64) -> u64 {
     if is_catalog { timeout_nanos | LAST_RESORT } else { timeout_nanos }
 }
 
-/// The hosts of a group's members, without this one.
+/// The hosts of a group's members, excluding this host.
 pub(crate) fn hosts_of(own: HostId, membership: &Membership) -> BTreeSet<HostId> {
     membership.hosts.values().map(|m| m.host).filter(|h| *h != own && !h.is_zero()).collect()
 }

@@ -47,7 +47,7 @@ pub struct EpochOrder {
 }
 
 impl EpochOrder {
-    /// Says that the group's incarnations before `epoch` have ended, and chooses no replica to continue the group.
+    /// Says that the group's epochs before `epoch` have ended, and chooses no replica to continue the group.
     pub fn ending(group: GroupId, epoch: GroupEpoch) -> Self {
         let (lost, children) = Default::default();
         Self { group, epoch, host: HostId::ZERO, replica: ReplicaId::ZERO, is_whole: false, lost, children }
@@ -59,7 +59,7 @@ impl EpochOrder {
         Self { children: [(owner.group, owner.epoch())].into(), ..Self::ending(group, unused) }
     }
 
-    /// Whether a replica is to carry it out.
+    /// Whether the order names a replica that is to carry it out.
     pub fn has_replica(&self) -> bool {
         !self.host.is_zero()
     }
@@ -99,7 +99,7 @@ pub struct Recoveries {
     contents: RwLock<Contents>,
     /// Serializes changes.
     writing: Mutex<()>,
-    /// Spares frames the lock.
+    /// Whether there are any bans, so that handling a frame needs no lock.
     has_bans: AtomicBool,
     /// The replicas whose state turned out to be lost when they were to begin an epoch. Not durable.
     unusable: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
@@ -168,7 +168,8 @@ impl Recoveries {
         }
     }
 
-    /// Accepts each order unless its group has one of that epoch or a later one. Returns the orders in force.
+    /// Accepts each order unless its group already has an order for that epoch or a later epoch. Returns the orders in
+    /// force.
     ///
     /// # Errors
     /// If the file cannot be written. Nothing has changed then.
@@ -227,7 +228,7 @@ impl Recoveries {
         let new = *self.contents.read().confirmed.get(&group)?;
         let is_pending = |state: &GroupState| {
             let Some(snapshot) = (state.bootstrap.epoch <= new.epoch).then_some(&state.snapshot) else { return false };
-            // A crash may separate the epoch's bootstrap record from that of its snapshot.
+            // A crash may separate the epoch's bootstrap record from the record of its snapshot.
             let has_begun = state.bootstrap.epoch == new.epoch && snapshot.is_some();
             // The local replica has joined under the ID of the chosen replica, whose data is lost.
             let is_empty = !new.is_child
@@ -319,7 +320,7 @@ impl HostShared {
         }
     }
 
-    /// Forgets that of a replica whose data is deleted.
+    /// Forgets the last contact of a replica whose data is deleted.
     pub(crate) fn forget_last_contact(&self, group: GroupId) {
         self.stores.recoveries.contacts.lock().remove(&group);
     }

@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 /// IDs that no new group may take. They stay used after the descendants have left.
 #[derive(Debug, Default)]
 pub struct Ancestors {
-    /// Only these refuse a bootstrap. The others may be of live groups whose member here starts late.
+    /// Only the IDs that a restore has recorded refuse a bootstrap. The other IDs may belong to live groups whose
+    /// member here starts late.
     restored: Mutex<BTreeSet<GroupId>>,
     loaded: Mutex<BTreeSet<GroupId>>,
 }
@@ -22,7 +23,7 @@ impl Ancestors {
         lineage.ancestors().filter(|_| !lineage.prior_splits().is_empty()).map(|link| link.parent)
     }
 
-    /// Adds those that a restore has recorded. They count without a loaded descendant.
+    /// Adds the IDs that a restore has recorded. They count without a loaded descendant.
     pub fn add_restored(&self, groups: BTreeSet<GroupId>) {
         self.restored.lock().extend(groups);
     }

@@ -4,7 +4,7 @@ use longboat_raft::GroupId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// What an operator can do about it.
+/// What an operator can do about a deferred replica.
 pub(crate) const REMEDY: &str = "wait for the other group's replica on this host; if it is stopped, start or remove it";
 
 /// Each group's deferrals in a row, and the reason for the last.

@@ -17,7 +17,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// The version of a factory that names none. Its commands need no finalization.
+/// The version of a factory that declares no version. Its commands need no finalization.
 pub const FIRST_VERSION: u32 = 1;
 
 /// Builds and deletes the replicas of one type of state machine.
@@ -25,7 +25,7 @@ pub trait MachineFactory: Send + Sync {
     /// The name of the type, which is the same on all hosts.
     fn name(&self) -> &str;
 
-    /// Whether it also manages a replica of `group` that it did not start. Must not block.
+    /// Whether the factory also manages a replica of `group` that it did not start. Must not block.
     fn adopts(&self, _group: GroupId) -> bool {
         false
     }
@@ -35,17 +35,17 @@ pub trait MachineFactory: Send + Sync {
         false
     }
 
-    /// Whether its state machines have storage of their own, which may be slow to open.
+    /// Whether the factory's state machines have storage of their own, which may be slow to open.
     fn is_on_disk(&self) -> bool {
         false
     }
 
-    /// Whether it builds state machines of this type. Only a factory with versions must know.
+    /// Whether the factory builds state machines of this type. Only a factory with versions must know.
     fn builds(&self, _machine_type: TypeId) -> bool {
         false
     }
 
-    /// The latest version whose commands it knows.
+    /// The latest version whose commands the factory knows.
     fn version(&self) -> u32 {
         FIRST_VERSION
     }
@@ -123,7 +123,7 @@ impl Factories {
         }
     }
 
-    /// Each factory's own version and its finalized one.
+    /// Each factory's own version and its finalized version.
     pub fn versions(&self) -> BTreeMap<String, (u32, u32)> {
         let versions = |factory: &dyn MachineFactory| (factory.version(), self.finalized_version(factory.name()));
         self.all().iter().map(|factory| (factory.name().to_owned(), versions(&**factory))).collect()
@@ -139,7 +139,8 @@ impl Factories {
         version <= FIRST_VERSION || version <= self.finalized_version(machine)
     }
 
-    /// The factories of a state machine type, each with the version that an encoded command needs by it.
+    /// The factories of a state machine type, each with the version that an encoded command needs according to that
+    /// factory.
     pub fn needed_versions(&self, machine_type: TypeId, payload: &[u8]) -> Vec<(String, u32)> {
         let all = self.all();
         let of_type = all.iter().filter(|factory| factory.builds(machine_type));
@@ -174,8 +175,8 @@ impl Factories {
         }
     }
 
-    /// Drops the factories of a closed host. They may hold the application's database, which must not stay open for as
-    /// long as some handle keeps the host's shared state. A panic in a destructor is only logged.
+    /// Drops the factories of a closed host. The factories may hold the application's database, which must not stay
+    /// open for as long as some handle keeps the host's shared state. A panic in a destructor is only logged.
     pub fn release(&self) {
         let all = std::mem::take(&mut *self.all.write());
         if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| drop(all))) {
@@ -211,12 +212,13 @@ impl Factories {
         self.find(machine).is_some_and(|factory| factory.is_on_disk())
     }
 
-    /// Records that the group is a catalog of the cluster, or is to become one.
+    /// Records that the group is a catalog of the cluster, or is to become a catalog.
     pub fn note_catalog(&self, group: GroupId) {
         self.cluster_catalogs.lock().insert(group);
     }
 
-    /// Whether the group is a catalog of the cluster, or a former one with a replica here. Listings omit such groups.
+    /// Whether the group is a catalog of the cluster, or a former catalog with a replica here. Listings omit such
+    /// groups.
     pub fn is_catalog(&self, group: GroupId) -> bool {
         CATALOG_GROUPS.contains(&group.0)
             && (self.cluster_catalogs.lock().contains(&group)
@@ -297,8 +299,8 @@ impl Factories {
             .map_err(|reason| StartError::Machine { group, reason })
     }
 
-    /// Deletes the storage of a replica that is not stored: an import has replaced it, or it is a child that does not
-    /// start.
+    /// Deletes the storage of a replica that is not stored. Either an import has replaced the replica, or the replica
+    /// is a child that does not start.
     pub(crate) fn delete_unused(&self, machine: &str, group: GroupId, replica: ReplicaId) -> Result<(), String> {
         self.find(machine).map_or(Ok(()), |factory| guarded(|| factory.delete(group, replica)))
     }
@@ -324,7 +326,8 @@ impl HostShared {
     ///
     /// # Errors
     /// [`StartError::NoMachine`] if no factory has this name, and [`StartError::Removed`] if the replica has a
-    /// tombstone or the group was deleted. Also fails if the host has another replica of the group, or runs this one.
+    /// tombstone or the group was deleted. Also fails if the host has another replica of the group, or already runs
+    /// this replica.
     pub fn prepare_replica(
         &self,
         machine: &str,

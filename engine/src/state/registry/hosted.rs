@@ -33,15 +33,15 @@ pub struct HostedReplica {
     pub replica: ReplicaId,
     /// The group's epoch.
     pub epoch: GroupEpoch,
-    /// Whether it runs.
+    /// Whether the replica runs.
     pub state: HostedState,
-    /// The name of the factory that manages it, if any does.
+    /// The name of the factory that manages the replica, if any.
     pub machine: Option<String>,
-    /// The membership that it knows, which may be stale. It is empty while the replica is joining.
+    /// The membership that the replica knows, which may be stale. It is empty while the replica is joining.
     pub membership: Membership,
     /// The leader, if the replica is running and knows one.
     pub leader: Option<ReplicaId>,
-    /// The applied index, or 0 if it is not running.
+    /// The applied index, or 0 if the replica is not running.
     pub applied: Index,
     /// The members whose host is known to have lost their data.
     pub fenced: Vec<ReplicaId>,
@@ -54,18 +54,19 @@ impl HostedReplica {
         History(self.history)
     }
 
-    /// The incarnation of the group that the replica belongs to.
+    /// The identity of the replica's group: its ID, epoch and origin.
     #[doc(hidden)]
     pub fn identity(&self) -> GroupIdentity {
         GroupIdentity::new(self.group, self.history())
     }
 
-    /// Whether it knows no members yet.
+    /// Whether the replica knows no members yet.
     pub fn is_blank(&self) -> bool {
         self.membership.hosts.is_empty()
     }
 
-    /// Whether it may belong to the group that has this history. A blank replica has not learned its own.
+    /// Whether the replica may belong to the group that has this history. A blank replica has not learned its own
+    /// history.
     pub fn may_share(&self, history: History) -> bool {
         self.is_blank() || Relation::of(self.history(), history) == Relation::Same
     }
@@ -90,7 +91,7 @@ pub struct ReplicaPage {
 }
 
 impl HostShared {
-    /// The incarnation of the group whose deletion this host has recorded. A later incarnation may exist.
+    /// The identity of the group whose deletion this host has recorded. A later epoch of the group may exist.
     pub fn deleted_life(&self, group: GroupId) -> Option<GroupIdentity> {
         self.factories.deleted(group).map(|deleted| GroupIdentity::new(group, deleted.history()))
     }
@@ -126,7 +127,7 @@ impl HostShared {
         Some(HostedReplica { group, replica, epoch, state, machine, membership, leader, applied, fenced, history })
     }
 
-    /// The replicas of the groups that follow `after`, without the catalog's.
+    /// The replicas of the groups that follow `after`, without the catalog's replica.
     pub fn replica_page(&self, after: Option<GroupId>) -> ReplicaPage {
         let mut groups = self.registry.groups();
         groups.retain(|group| Some(*group) > after && !self.factories.is_catalog(*group));

@@ -1,7 +1,7 @@
 //! The state machines that a host has yet to close, and the delivery of their errors.
 //!
-//! A replica with an in-memory state machine leaves the registry before that is closed, so a closing host finds it
-//! here.
+//! A replica with an in-memory state machine leaves the registry before the state machine is closed, so a closing host
+//! finds the state machine here.
 //!
 //! Invariant: no replica handle is dropped and no waiter is woken under the lock.
 
@@ -22,13 +22,13 @@ pub(crate) struct MachineCloses(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// By group and address, because several incarnations of a replica may be here.
+    /// The unclosed state machines, keyed by group and address, because several starts of a replica may be here.
     unclosed: BTreeMap<(GroupId, usize), Unclosed>,
     /// The replicas whose state machine is closed, until their last handle is dropped.
     closed: BTreeMap<(GroupId, usize), Weak<GroupShared>>,
     /// The first error that had no waiter.
     unreported: Option<(GroupId, ReplicaId, String)>,
-    /// The number of such errors after it.
+    /// The number of later errors that had no waiter.
     others: usize,
 }
 
@@ -126,7 +126,7 @@ impl HostShared {
     /// Takes the errors of the state machine closes that had no waiter.
     ///
     /// # Errors
-    /// The first of them, with the number of others.
+    /// The first such error, with the number of further errors.
     pub fn take_close_errors(&self) -> Result<(), CloseError> {
         let mut state = self.machine_closes.0.lock();
         let Some((group, replica, reason)) = state.unreported.take() else { return Ok(()) };

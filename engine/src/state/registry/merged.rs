@@ -1,7 +1,7 @@
 //! `MergedGroups`: the groups that were merged into others, and deleted in their first epoch.
 //!
-//! A queue leaves them without end, so the catalog and each host keep intervals of IDs in place of records. IDs are
-//! allocated in order, so mostly the live groups part the intervals.
+//! A queue produces merged groups without end, so the catalog and each host keep intervals of IDs in place of records.
+//! IDs are allocated in order, so the gaps between the intervals are mostly the live groups.
 
 use longboat_raft::GroupId;
 use serde::{Deserialize, Serialize};
@@ -11,24 +11,24 @@ use std::ops::RangeInclusive;
 /// A set of merged groups. It is stored and sent, so the order of its fields is fixed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergedGroups {
-    /// The first and the last ID of each interval. No two touch.
+    /// The first and the last ID of each interval. No two intervals are adjacent.
     intervals: BTreeMap<u64, u64>,
-    /// The factories that those groups had.
+    /// The factories that the merged groups had.
     factories: BTreeSet<String>,
 }
 
 impl MergedGroups {
-    /// Whether it has no group.
+    /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.intervals.is_empty()
     }
 
-    /// Whether it has this group.
+    /// Whether the set contains this group.
     pub fn contains(&self, group: GroupId) -> bool {
         self.intervals.range(..=group.0).next_back().is_some_and(|(_, last)| group.0 <= *last)
     }
 
-    /// Whether a group of this factory may be one of them. Their origins are forgotten, so nothing else can tell.
+    /// Whether a group of this factory may be in the set. The groups' origins are forgotten, so nothing else can tell.
     pub fn has_factory(&self, factory: Option<&str>) -> bool {
         factory.is_some_and(|factory| self.factories.contains(factory))
     }
@@ -57,7 +57,7 @@ impl MergedGroups {
         self.with(groups.into_iter().filter(|group| self.contains(*group)).map(|group| group..=group))
     }
 
-    /// Divides it into sets of at most `intervals_max` intervals.
+    /// Divides the set into sets of at most `intervals_max` intervals.
     pub fn parts(&self, intervals_max: usize) -> Vec<Self> {
         Vec::from_iter(self.intervals()).chunks(intervals_max).map(|part| self.with(part.iter().cloned())).collect()
     }

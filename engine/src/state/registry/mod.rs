@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Lock order: `stopped`, then `unloading`, `removing` or `tombstones`, then `running`, then `quarantined` or `failed`.
-//! A replica is added to its next map before it leaves the previous one, or with `stopped` locked, so a scan in
-//! lock order finds every replica.
+//! A replica is added to its next map before it leaves the previous map, or with `stopped` locked, so a scan in lock
+//! order finds every replica.
 
 pub mod ancestors;
 pub(crate) mod deferrals;
@@ -58,7 +58,7 @@ pub struct ReplicaRegistry {
     pub imports: imports::Imports,
 }
 
-/// The members that a replica began with on this host, and those that it knows now.
+/// The members that a replica began with on this host, and the members that it knows now.
 pub(super) struct Memberships {
     pub(super) group: GroupId,
     pub(super) epoch: GroupEpoch,
@@ -84,7 +84,8 @@ pub(crate) struct Settled {
 /// Lookups.
 impl ReplicaRegistry {
     pub(super) fn get(&self, group: GroupId) -> Option<Arc<GroupShared>> {
-        // The caller is about to use it. Its cache misses then overlap that of the reference count.
+        // The caller is about to use the replica. Prefetching overlaps the replica's cache misses with the cache miss
+        // on the reference count.
         self.running.read().get(&group).inspect(|shared| prefetch::<GroupShared>(shared)).cloned()
     }
 
@@ -93,7 +94,8 @@ impl ReplicaRegistry {
         self.running.read().values().cloned().collect()
     }
 
-    /// The groups that have a running, stopped or quarantined replica, in no particular order. One may appear twice.
+    /// The groups that have a running, stopped or quarantined replica, in no particular order. A group may appear
+    /// twice.
     pub fn groups(&self) -> Vec<GroupId> {
         let (stopped, running, quarantined) = (self.stopped.lock(), self.running.read(), self.quarantined.lock());
         stopped.keys().chain(running.keys()).chain(quarantined.keys()).copied().collect()
@@ -179,7 +181,7 @@ impl ReplicaRegistry {
         groups
     }
 
-    /// Why the group's replica has stopped, if that was a failure.
+    /// Why the group's replica has stopped, if a failure stopped it.
     pub(crate) fn failure(&self, group: GroupId) -> Option<Failure> {
         self.failed.lock().get(&group).cloned()
     }
@@ -269,7 +271,7 @@ impl ReplicaRegistry {
         self.running.write().shrink_to_fit();
     }
 
-    /// Registers all of `replicas` as running, or none. `restarted` are those built from a stored state.
+    /// Registers all of `replicas` as running, or none. `restarted` are the replicas built from a stored state.
     pub(crate) fn start(
         &self,
         replicas: &[Arc<GroupShared>],
@@ -307,7 +309,7 @@ impl ReplicaRegistry {
     pub(crate) fn finish_stop(&self, state: GroupState) -> Option<Arc<GroupShared>> {
         let mut stopped = self.stopped.lock();
         self.unloading.lock().remove(&state.group);
-        // First, so that whoever no longer finds the replica finds its failure.
+        // Record the failure first, so that whoever no longer finds the replica finds its failure.
         if let Some(failed) = self.get(state.group).filter(|shared| has_failed(shared)) {
             self.record_failure(Failure::of(&failed));
         }
@@ -369,8 +371,8 @@ impl ReplicaRegistry {
         Ok(Some(reply))
     }
 
-    /// Replaces a stopped replica's state by a tombstone, and returns the replica's ID for the caller to write it.
-    /// Returns `None` if `reply` has joined a removal in progress, or has been refused.
+    /// Replaces a stopped replica's state by a tombstone, and returns the replica's ID for the caller to write the
+    /// tombstone. Returns `None` if `reply` has joined a removal in progress, or has been refused.
     pub(crate) fn begin_removal(&self, group: GroupId, mut reply: Reply<()>) -> Option<(ReplicaId, Reply<()>)> {
         let mut stopped = self.stopped.lock();
         if let Some(waiting) = self.removing.lock().get_mut(&group) {

@@ -3,8 +3,8 @@
 //! Invariants: a replica is recorded before its first journal record, and stays recorded until its state machine's
 //! storage is deleted. A change counts only once [`PlacementFile::flush`] has returned.
 //!
-//! Of a merged group only the ID is kept. It stands for both the record of the deletion and the tombstones of the first
-//! epoch.
+//! Only the ID of a merged group is kept. The ID replaces both the record of the deletion and the tombstones of the
+//! first epoch.
 
 mod format;
 
@@ -19,16 +19,16 @@ use std::io;
 use std::path::PathBuf;
 
 const FILE: &str = "placement";
-/// The file is replaced once it has this many times the size of its first record, or of [`FIRST_BYTES_MIN`].
+/// The file is replaced once it is this many times as large as its first record, or as [`FIRST_BYTES_MIN`].
 const GROWTH_MAX: u64 = 5;
 const FIRST_BYTES_MIN: u64 = 256 << 10;
 /// The size limit of one group's remains.
 const REMAINS_BYTES_MAX: usize = 64 << 10;
-/// Among the hosts of a deleted group, it stands for all hosts.
+/// Stands for all hosts in the host list of a deleted group.
 const ANY_HOST: HostId = HostId(0);
 const FILE_BYTES_MAX: u64 = GROWTH_MAX * format::RECORD_BYTES_MAX;
 
-/// In [`Managed::deleting`], it marks a replica that a restore has removed without a tombstone.
+/// In [`Managed::deleting`], this epoch marks a replica that a restore has removed without a tombstone.
 pub(crate) const DISCARDED: GroupEpoch = GroupEpoch(0);
 
 /// A replica that a factory manages.
@@ -38,7 +38,7 @@ pub struct Managed {
     pub replica: ReplicaId,
     /// The name of its factory.
     pub machine: String,
-    /// Whether it is a witness.
+    /// Whether the replica is a witness.
     pub witness: bool,
     /// The replica of this epoch is being deleted, and must not be restarted.
     pub deleting: Option<GroupEpoch>,
@@ -47,7 +47,7 @@ pub struct Managed {
 /// A group that was deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedGroup {
-    /// The bits of its last history.
+    /// The bits of the group's last history.
     pub history: u64,
     /// The hosts that may still have a replica.
     pub hosts: BTreeSet<HostId>,
@@ -64,7 +64,7 @@ impl DeletedGroup {
         History(self.history)
     }
 
-    /// Whether no other host than those named can have a member.
+    /// Whether only the hosts that the record names can have a member.
     pub fn is_final(&self) -> bool {
         !self.hosts.contains(&ANY_HOST)
     }
@@ -76,7 +76,8 @@ impl DeletedGroup {
         }
     }
 
-    /// Combines two records of one group. Each is true by itself, so a host that either rules out has no replica.
+    /// Combines two records of one group. Each record is true by itself, so a host has no replica if either record
+    /// rules that host out.
     pub fn merge(self, newer: Self) -> Self {
         if self.history != newer.history {
             return if self.history().epoch() > newer.history().epoch() { self } else { newer };
@@ -93,7 +94,8 @@ impl DeletedGroup {
 /// What outlives a deleted group, such as the list of its children. The catalog does not interpret it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remains {
-    /// The last index that the replica which left them had handed to apply, and the last in its log.
+    /// The progress of the replica that left these remains: the last index handed to its apply worker, and the last
+    /// index in its log.
     progress: (Index, Index),
     bytes: Vec<u8>,
 }
@@ -109,7 +111,7 @@ impl Remains {
         &self.bytes
     }
 
-    /// Keeps the newer of the two, or else the longer, and returns whether that is `other`.
+    /// Keeps the newer of the two remains, or the longer if neither is newer. Returns whether `other` was kept.
     pub fn merge(&mut self, other: Self) -> bool {
         let is_newer = (1..=REMAINS_BYTES_MAX).contains(&other.bytes.len())
             && (self.bytes.is_empty() || (other.progress, other.bytes.len()) > (self.progress, self.bytes.len()));
@@ -128,14 +130,14 @@ struct Records {
     /// Follows the other fields in version 2.
     #[serde(skip)]
     remains: BTreeMap<GroupId, Remains>,
-    /// Only version 4 has it. A record in `deleted` overrides it.
+    /// The merged groups, which only version 4 stores. A record in `deleted` overrides an entry here.
     #[serde(skip)]
     merged: Merged,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Merged {
-    /// The cluster whose catalog has named them.
+    /// The cluster whose catalog has named the merged groups.
     cluster: u128,
     groups: MergedGroups,
     /// The merged groups that an import has brought back. Their first epoch is still over.
@@ -154,7 +156,7 @@ struct State {
     version: u64,
     /// The groups that have changed since the last write began.
     changed: BTreeSet<GroupId>,
-    /// The merged groups have changed, which only the first record has.
+    /// The merged groups have changed. Only the first record stores them, so the file must be replaced.
     must_replace: bool,
 }
 
@@ -165,7 +167,8 @@ impl State {
         let (history, earlier) = (deleted.history, records.deleted.remove(&group));
         let before = earlier.as_ref().map(|earlier| (earlier.history, earlier.is_final()));
         let merged = earlier.into_iter().fold(deleted, |deleted, earlier| earlier.merge(deleted));
-        // Fewer hosts alone are not worth a write: after a crash they are told again.
+        // A shorter host list alone is not worth a write: after a crash, the dropped hosts are told of the deletion
+        // again.
         *version += u64::from(before != Some((merged.history, merged.is_final())));
         let is_same = before.is_some_and(|(history, _)| history == merged.history);
         let mut kept = records.remains.remove(&group).filter(|_| is_same).unwrap_or_default();
@@ -201,7 +204,7 @@ struct Written {
 pub struct PlacementFile {
     file: PeerFile,
     state: Mutex<State>,
-    /// Locked during a write, so that concurrent changes share the next one.
+    /// Locked during a write, so that concurrent changes share the next write.
     written: Mutex<Written>,
 }
 
@@ -234,7 +237,7 @@ impl PlacementFile {
         self.state.lock().records.replicas.get(&group).cloned()
     }
 
-    /// Whether the group's replica is one of a catalog.
+    /// Whether the group's replica belongs to a catalog.
     pub fn is_catalog(&self, group: GroupId) -> bool {
         self.replica(group).is_some_and(|managed| managed.machine == crate::config::CATALOG_FACTORY)
     }
@@ -244,7 +247,7 @@ impl PlacementFile {
         self.state.lock().records.replicas.keys().copied().collect()
     }
 
-    /// The record of a deleted group. That of a merged one may have no origin.
+    /// The record of a deleted group. The record of a merged group may have no origin.
     pub fn deleted(&self, group: GroupId) -> Option<DeletedGroup> {
         let state = self.state.lock();
         let merged = || DeletedGroup { history: History::from(FIRST_EPOCH).0, hosts: BTreeSet::new() };
@@ -258,7 +261,7 @@ impl PlacementFile {
         state.note(group, has_changed);
     }
 
-    /// Whether some incarnation of the group was deleted.
+    /// Whether some epoch of the group was deleted.
     pub fn is_deleted(&self, group: GroupId) -> bool {
         let state = self.state.lock();
         state.records.deleted.contains_key(&group) || state.records.merged.is_deleted(group)
@@ -269,7 +272,7 @@ impl PlacementFile {
         self.state.lock().records.merged.groups.contains(group)
     }
 
-    /// Whether that ID is all that this host has of the group.
+    /// Whether this host has nothing of the group except its ID in the set of merged groups.
     pub fn is_only_merged(&self, group: GroupId) -> bool {
         let state = self.state.lock();
         let Records { replicas, deleted, merged, .. } = &state.records;
@@ -288,8 +291,8 @@ impl PlacementFile {
         (state.records.replicas.len(), state.records.deleted.len())
     }
 
-    /// Replaces by their IDs the records of the groups that the catalog of `cluster` knows as `merged`, unless a
-    /// replica is still to be deleted.
+    /// Keeps only the IDs of the groups that the catalog of `cluster` knows as `merged`, and drops their records. A
+    /// record stays if a replica is still to be deleted.
     pub fn keep_only_ids(&self, merged: &MergedGroups, cluster: u128) {
         let mut state = self.state.lock();
         let Records { replicas, deleted, remains, merged: own } = &mut state.records;
@@ -308,14 +311,15 @@ impl PlacementFile {
         state.note_merged(true);
     }
 
-    /// Forgets the merged groups, because a restore has undone their merges or they are those of another cluster.
+    /// Forgets the merged groups, because a restore has undone their merges or they belong to another cluster.
     pub fn forget_merged(&self) {
         let mut state = self.state.lock();
         let had_any = !std::mem::take(&mut state.records.merged).groups.is_empty();
         state.note_merged(had_any);
     }
 
-    /// What is left of a deleted group, which is empty if that is nothing or unknown. `None` if it was not deleted.
+    /// The remains of a deleted group, which are empty if there are none or they are unknown. `None` if the group was
+    /// not deleted.
     pub fn remains(&self, group: GroupId) -> Option<Vec<u8>> {
         self.is_deleted(group).then(|| self.ranked_remains(group).bytes)
     }
@@ -382,7 +386,7 @@ impl PlacementFile {
         self.state.lock().version
     }
 
-    /// Makes the changes through a [`version`](Self::version) durable, unless an earlier write has.
+    /// Makes the changes through a [`version`](Self::version) durable, unless an earlier write has done so.
     pub(crate) fn flush_through(&self, wanted: u64) -> io::Result<()> {
         let mut written = self.written.lock();
         let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", self.file.path(FILE).display()));

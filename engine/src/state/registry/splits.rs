@@ -1,7 +1,7 @@
 //! A host's bookkeeping of splits: the child IDs that it has reserved or is creating, and the hook that creates them.
 //!
 //! Nothing here is durable. Reservations only turn a conflict into an early error; the origin check in `host::split`
-//! keeps it safe.
+//! keeps such a conflict safe.
 
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
@@ -45,8 +45,8 @@ pub(crate) trait SplitRunner: Send + Sync {
     /// the split was applied.
     fn run(self: Arc<Self>, task: SplitTask);
 
-    /// Deletes the storage of the children that a replica has split off and not started, then has its tombstone
-    /// written.
+    /// Deletes the storage of the children that a replica has split off and not started, then requests the write of the
+    /// replica's tombstone.
     fn abandon_children(self: Arc<Self>, parent: GroupState, reply: Reply<()>);
 }
 
@@ -114,13 +114,13 @@ impl HostShared {
             || self.splits.is_seeding(group)
     }
 
-    /// Whether this host has or had a replica of the group, or may create one by a split of another group than
+    /// Whether this host has or had a replica of the group, or may create one by a split of a group other than
     /// `parent`.
     ///
     /// A pending split of `parent` itself does not count: it may have been refused already, and the parent's leader
     /// admits no other split until it has ended.
     pub fn has_used(&self, parent: GroupId, group: GroupId) -> bool {
-        // In the order of a child's transitions, so that none is missed.
+        // Checked in the order of a child's transitions, so that no child is missed.
         let is_seeded_by_other = self.splits.seeding.lock().iter().any(|task| task.0 != parent && task.1 == group);
         is_seeded_by_other
             || !matches!(self.registry.find(group), (None, None))
@@ -129,7 +129,7 @@ impl HostShared {
     }
 }
 
-/// A committed split that a parent replica has yet to apply. Its child counts as being seeded while it exists.
+/// A committed split that a parent replica has yet to apply. Its child counts as being seeded while this task exists.
 #[derive(Debug)]
 pub struct SplitTask {
     pub(crate) parent: Arc<GroupShared>,

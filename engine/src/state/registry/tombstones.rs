@@ -1,5 +1,5 @@
-//! The replica IDs of removed groups, which must never be reused. Only those of merged groups are ever dropped, so
-//! they are kept compactly.
+//! The replica IDs of removed groups, which must never be reused. Only the IDs of merged groups are ever dropped, so
+//! the IDs are kept compactly.
 
 use ahash::AHashMap;
 use longboat_logdb::{Bootstrap, GroupState};

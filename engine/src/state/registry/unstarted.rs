@@ -1,8 +1,8 @@
 //! The groups that may have storage on this host, but no replica.
 //!
 //! A split in place creates its child's storage before the child's first record. A parent that stops in between
-//! finishes the split when it restarts. If it is removed instead, nothing else would delete that storage, and no group
-//! could take its keys.
+//! finishes the split when it restarts. If the parent is removed instead, nothing else would delete that storage, and
+//! no group could take its keys.
 //!
 //! Invariant: such a child is listed here, also after a restart, since its `placement` record precedes the split.
 
@@ -43,7 +43,8 @@ impl HostShared {
     }
 
     /// Deletes the storage of a listed child that its parent will not start. A child that has a replica by now, or that
-    /// a recovery is about to start, keeps it. Blocks, and must be repeated while the child's files are being deleted.
+    /// a recovery is about to start, keeps its storage. Blocks, and must be repeated while the child's files are being
+    /// deleted.
     pub(crate) fn delete_unstarted(&self, child: GroupId, replica: ReplicaId) -> Result<JobState, String> {
         let Some(machine) = self.unstarted().get(&child).cloned() else { return Ok(JobState::Done) };
         let is_awaited = self.stores.recoveries.pending(child, None).is_some() && !self.factories.is_deleted(child);

@@ -1,4 +1,4 @@
-//! The file system calls in progress for snapshots and exports, so that `net::health` and a backup can tell if one
+//! The file system calls in progress for snapshots and exports, so that `net::health` and a backup can tell if a call
 //! hangs.
 
 use longboat_io::{Interceptor, SharedDisk};
@@ -15,12 +15,12 @@ pub(crate) struct DiskCalls(Arc<Mutex<Numbers>>);
 #[derive(Debug, Default)]
 struct Numbers {
     last: u64,
-    /// Each call with its path, unless that is in the snapshot directory.
+    /// Each call with its path, unless the path is in the snapshot directory.
     open: BTreeMap<u64, Option<PathBuf>>,
 }
 
 impl DiskCalls {
-    /// Wraps `disk` to register its calls. `root` is the snapshot directory, if the disk is used for that.
+    /// Wraps `disk` to register its calls. `root` is the snapshot directory, if the disk holds that directory.
     pub(crate) fn watch(&self, disk: &SharedDisk, root: Option<&Path>) -> SharedDisk {
         Watch { numbers: Arc::clone(&self.0), root: root.map(Arc::from) }.intercept(disk)
     }

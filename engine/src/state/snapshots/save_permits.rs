@@ -2,10 +2,10 @@
 //!
 //! Among automatic saves, the group whose snapshot frees the most log goes next. User requests count towards that
 //! limit, but wait only for each other, in arrival order. Their limit counts replicas, so that repeated requests to a
-//! slow one cannot use it up.
+//! slow replica cannot use up the limit.
 //!
 //! Exports have permits of their own, and a frozen volume keeps them even after an abort. So a replica's exports are
-//! counted per directory, and an aborted one delays only those to its directory, up to an overall limit.
+//! counted per directory, and an aborted export delays only the exports to its directory, up to an overall limit.
 //!
 //! Invariant: a permit is held until its request ends in any way or its state machine stalls.
 
@@ -33,7 +33,7 @@ const FULL_DIRECTORIES_MAX: usize = 2;
 #[derive(Debug, Default)]
 struct State {
     running: usize,
-    /// How many of them are automatic.
+    /// How many of the running saves are automatic.
     own: usize,
     /// The waiting groups, with the log bytes that each would free.
     waiting: Vec<(u64, Arc<GroupShared>)>,
@@ -122,8 +122,8 @@ impl SavePermits {
         self.state.lock().own
     }
 
-    /// Returns a user's request with a permit, or queues it until [`Command::SavePermitted`] returns it. Refuses it if
-    /// the replica already has one queued, or the host has too many exports.
+    /// Returns a user's request with a permit, or queues it until [`Command::SavePermitted`] returns it. Refuses the
+    /// request if the replica already has a request queued, or the host has too many exports.
     pub(crate) fn admit(
         self: &Arc<Self>,
         shared: &Arc<GroupShared>,
@@ -170,7 +170,7 @@ impl SavePermits {
         Some(SavePermit::new(self, Some(number)))
     }
 
-    /// Takes the requests that get a permit from the queue, and the aborted ones among them.
+    /// Removes from the queue the requests that get a permit, including any aborted requests among them.
     fn dequeue(self: &Arc<Self>, state: &mut State) -> Vec<(Weak<GroupShared>, SnapshotRequest)> {
         let (mut dequeued, mut passed) = (Vec::new(), Vec::new());
         while let Some((who, shared, mut request)) = state.queue.pop_front() {
@@ -193,8 +193,8 @@ impl SavePermits {
         dequeued
     }
 
-    /// Resolves the queued requests that were aborted or whose replicas have stopped, and admits those that waited for
-    /// an export that is aborted now.
+    /// Resolves the queued requests that were aborted or whose replicas have stopped, and admits the requests that
+    /// waited for an export that is aborted now.
     pub(crate) fn drop_aborted(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let aborted: VecDeque<_>;
@@ -263,7 +263,8 @@ pub(super) fn dispatch(shared: &Weak<GroupShared>, request: SnapshotRequest) {
 }
 
 impl State {
-    /// The replicas whose permits count against a request: all but those of aborted exports to other directories.
+    /// The replicas whose permits count against a request. The permits of aborted exports to other directories do not
+    /// count.
     fn competitors(&self, export_to: Option<&Path>) -> AHashSet<ReplicaKey> {
         let counts =
             |holder: &&Holder| holder.export_to.as_deref() == export_to || !holder.stop.load(Ordering::Relaxed);

@@ -30,7 +30,7 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Current {
-    /// The progress of its job, once that exists.
+    /// The progress of the turn's job, once the job exists.
     progress: Option<Arc<Progress>>,
     /// The last observed progress, and when it was first seen.
     seen: Option<(Option<u64>, Time)>,

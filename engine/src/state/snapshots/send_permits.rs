@@ -68,7 +68,7 @@ impl SendPermit {
 /// The right to send one snapshot to one follower. Notifies the leader's core when it ends or is dropped.
 pub struct SendTicket {
     pub(crate) shared: Arc<GroupShared>,
-    /// Distinguishes this transfer from earlier ones to the same follower.
+    /// Distinguishes this transfer from earlier transfers to the same follower.
     pub(crate) number: u64,
     pub(crate) to: ReplicaId,
     pub(crate) host: HostId,
@@ -144,7 +144,7 @@ pub(crate) enum Failed {
     ReceiverDiskFull,
     /// The replica, the host or the job stopped.
     Stopped,
-    /// Without progress for too long.
+    /// The transfer made no progress for too long.
     Stalled,
     /// The snapshot could not be read.
     Unreadable,

@@ -1,11 +1,11 @@
 //! Detects state machines that stall on the snapshot pool while saving, recovering or streaming.
 //!
-//! Every job that calls a state machine is registered and checked periodically. It is *stalled* if user code makes no
-//! progress (a read, a write or a return) for `snapshot_stall`. It then keeps its thread but releases its save or send
-//! permit, and the pool continues with a spare thread if one is left.
+//! Every job that calls a state machine is registered and checked periodically. A job is *stalled* if user code makes
+//! no progress (a read, a write or a return) for `snapshot_stall`. It then keeps its thread but releases its save or
+//! send permit, and the pool continues with a spare thread if one is left.
 //!
-//! Without spares, stalled jobs occupy the pool's own threads. Once they occupy all, user requests are refused and
-//! automatic ones wait, so that no group blocks on a save that cannot run.
+//! Without spares, stalled jobs occupy the pool's own threads. Once they occupy all threads, user requests are refused
+//! and automatic saves wait, so that no group blocks on a save that cannot run.
 
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::group::GroupShared;
@@ -31,7 +31,7 @@ pub(crate) enum HeldPermit {
 struct Seen {
     /// The call's progress mark in user code, and when that mark was first seen.
     at: Option<(u64, Time)>,
-    /// Set once a stall is reported, to whether it is isolated.
+    /// Set once a stall is reported. The value says whether the stall is isolated.
     told: Option<bool>,
     /// The job has ended, and emits no more events.
     ended: bool,
@@ -66,7 +66,7 @@ impl WatchedCall {
         }
     }
 
-    /// The time of its last progress, if it is in user code.
+    /// The time of the call's last progress, if the call is in user code.
     fn since(&self, now: Time) -> Option<Time> {
         let mut seen = self.seen.lock();
         let Some(place) = self.progress.place() else {

@@ -4,7 +4,8 @@
 //! Invariants:
 //! - Such a store neither takes the new catalog's record nor reports to it. From the moment that it hears of that
 //!   catalog, it serves nothing and exchanges only statements.
-//! - An operator can let it rejoin, for one start and one catalog. On disk it stays excluded until that has its groups.
+//! - An operator can let it rejoin, for one start and one catalog. On disk it stays excluded until that catalog has the
+//!   store's groups.
 
 use super::record::EXCLUDED;
 use crate::state::HostShared;
@@ -25,9 +26,9 @@ const REASON: &str = "the catalog was rebuilt without this data directory, so ot
 pub struct CatalogId {
     /// The cluster's ID.
     pub cluster: u128,
-    /// A rebuild or a restore raises it.
+    /// The catalog's generation, which a rebuild or a restore raises.
     pub generation: u64,
-    /// Only a rebuild changes it.
+    /// The catalog's group, which only a rebuild changes.
     pub group: GroupId,
 }
 
@@ -41,7 +42,8 @@ impl CatalogId {
 #[derive(Default)]
 struct Catalogs {
     established: Option<CatalogId>,
-    /// All since the host opened, because one may be established after a concurrent rebuild has replaced it here.
+    /// All catalogs proposed since the host opened. A catalog may be established after a concurrent rebuild has
+    /// replaced it on this host.
     proposed: Vec<CatalogId>,
     standing: Standing,
 }
@@ -77,11 +79,11 @@ impl Catalogs {
     }
 }
 
-/// The catalogs that a store has accepted, and whether it has heard of one that excludes it.
+/// The catalogs that a store has accepted, and whether it has heard of a catalog that excludes it.
 pub struct Exclusion {
     file: PeerFile,
     catalogs: Mutex<Catalogs>,
-    /// Spares frames the lock.
+    /// Whether the store is excluded, so that handling a frame needs no lock.
     is_excluded: AtomicBool,
     /// Held while the file `excluded` changes.
     writing: Mutex<()>,
@@ -101,17 +103,18 @@ impl Exclusion {
     /// Uses up an operator's permission to rejoin, if there is one. Call it before the host meets a peer.
     ///
     /// # Errors
-    /// If its file cannot be removed.
+    /// If the permission's file cannot be removed.
     pub fn begin_rejoin(&self) -> io::Result<()> {
         self.file.remove(REJOIN)
     }
 
-    /// Whether the store serves only by that permission.
+    /// Whether the store serves only by an operator's permission to rejoin.
     pub fn is_rejoining(&self) -> bool {
         matches!(self.catalogs.lock().standing, Standing::Rejoining(_))
     }
 
-    /// Ends the exclusion, if `catalog` is the one that the store rejoins. It must have all its groups. Blocks.
+    /// Ends the exclusion, if `catalog` is the catalog that the store rejoins. The catalog must have all of the store's
+    /// groups. Blocks.
     ///
     /// # Errors
     /// If the file cannot be removed. The next start is then excluded.
@@ -128,7 +131,7 @@ impl Exclusion {
         self.file.write(EXCLUDED.name, &EXCLUDED.encode(&missed))
     }
 
-    /// Notes the store's durable records of its catalog, and of one that is being built.
+    /// Notes the store's durable records of its catalog, and of a catalog that is being built.
     pub fn note_catalogs(&self, established: Option<CatalogId>, proposed: Option<CatalogId>) {
         let mut own = self.catalogs.lock();
         own.established = established;

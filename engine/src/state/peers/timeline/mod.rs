@@ -30,15 +30,15 @@ pub struct Timeline {
     pub(crate) record: Option<Record>,
     pub(crate) successor: Option<(HostId, Statement)>,
     decided_at: AtomicU64,
-    /// Held while that is written.
+    /// Held while the date of the last restore or recovery is written.
     deciding: Mutex<()>,
     belonging: Mutex<Belonging>,
     /// The cluster of the store's established record.
     established: OnceLock<u128>,
     routes: RwLock<Routes>,
-    /// Spares frames the lock: the host is on timeline zero, and knows of no peer that is not.
+    /// Set if the host and all known peers are on timeline zero, so that handling a frame needs no lock.
     is_plain: AtomicBool,
-    /// An earlier release has restored the store offline, and has not finished that.
+    /// An earlier release has restored the store offline, and has not finished the restore.
     is_held_back: AtomicBool,
     /// The hosts that frames were dropped for, since the poller last looked.
     wanted: Mutex<BTreeSet<HostId>>,
@@ -55,7 +55,7 @@ enum Belonging {
 
 /// The hosts that frames may go to.
 pub(crate) enum Routes {
-    /// All but these, on timeline zero.
+    /// All hosts except these, on timeline zero.
     Except(BTreeSet<HostId>),
     Only(TimelineId, BTreeSet<HostId>),
     None,
@@ -65,7 +65,7 @@ impl Timeline {
     /// Reads the files, if there are any.
     ///
     /// # Errors
-    /// If one is unreadable or corrupt.
+    /// If a file is unreadable or corrupt.
     pub fn open(file: PeerFile) -> io::Result<Self> {
         let (record, successor) = (TIMELINE.read(&file)?, REPLACED.read(&file)?);
         let belonging = record.as_ref().map_or(Belonging::None, |record| Belonging::Cluster(record.plan.cluster));
@@ -86,7 +86,7 @@ impl Timeline {
         })
     }
 
-    /// The timeline, and the peers that are on another.
+    /// The timeline, and the peers that are on another timeline.
     pub fn status(&self) -> TimelineStatus {
         self.status.lock().clone()
     }
@@ -132,12 +132,13 @@ impl Timeline {
 
     /// The date of the cluster's last restore or recovery, in nanoseconds since 1970. Zero if none is known.
     ///
-    /// The two undo each other, and a store that has missed one has no other way to tell which came last.
+    /// A restore and a recovery undo each other, and a store that has missed either has no other way to tell which came
+    /// last.
     pub fn decided_at(&self) -> u64 {
         self.decided_at.load(SeqCst)
     }
 
-    /// Raises that date. Blocks.
+    /// Raises the date of the last restore or recovery. Blocks.
     ///
     /// # Errors
     /// If the file cannot be written. Nothing has changed then.
@@ -184,7 +185,7 @@ impl Timeline {
         self.is_plain.load(SeqCst)
     }
 
-    /// Has the poller ask `host` for its timeline. Returns whether that is news.
+    /// Makes the poller ask `host` for its timeline. Returns whether the request is new.
     pub(crate) fn want(&self, host: HostId) -> bool {
         self.wanted.lock().insert(host)
     }
@@ -212,7 +213,7 @@ impl std::fmt::Debug for Timeline {
 }
 
 impl HostShared {
-    /// The host's timeline, and the peers that are on another.
+    /// The host's timeline, and the peers that are on another timeline.
     pub fn timeline_status(&self) -> TimelineStatus {
         self.stores.timeline.status()
     }

@@ -52,7 +52,7 @@ pub(crate) struct RestorePlan {
 }
 
 impl RestorePlan {
-    /// Whether these hosts include a majority of the plan's. The lowest host breaks a tie.
+    /// Whether these hosts include a majority of the plan's hosts. The lowest host breaks a tie.
     pub(crate) fn is_majority(&self, hosts: impl IntoIterator<Item = HostId>) -> bool {
         let present: BTreeSet<_> = hosts.into_iter().filter(|host| self.hosts.contains(host)).collect();
         let has_lowest = self.hosts.first().is_some_and(|lowest| present.contains(lowest));
@@ -69,7 +69,7 @@ pub(crate) struct Record {
     pub(crate) stage: Stage,
     /// The nonce with which each of the plan's hosts first joined the timeline, as far as is known.
     pub(crate) joined: BTreeMap<HostId, u64>,
-    /// The timelines that stores of this one were on, until they were restored in place.
+    /// The timelines that this timeline's stores were on before they were restored in place.
     pub(crate) earlier: BTreeSet<TimelineId>,
 }
 
@@ -99,7 +99,7 @@ impl Record {
 /// What a host says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Statement {
-    /// The cluster that it belongs to, if any.
+    /// The cluster that the host belongs to, if any.
     pub(crate) cluster: Option<u128>,
     /// The host's durable record. A store that no restore has touched has no record.
     pub(crate) record: Option<Record>,
@@ -124,9 +124,9 @@ impl Statement {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Notice {
     pub(crate) statement: Statement,
-    /// The date of its last restore or recovery, in nanoseconds since 1970. Zero if it knows none.
+    /// The date of the sender's last restore or recovery, in nanoseconds since 1970. Zero if it knows none.
     pub(crate) decided_at: u64,
-    /// What its recoveries have declared of the receiver.
+    /// What the sender's recoveries have declared about the receiver.
     pub(crate) ban: Ban,
     /// The sender's catalog, unless it is the cluster's first catalog.
     pub(crate) catalog: Option<CatalogId>,
@@ -136,9 +136,10 @@ pub(crate) struct Notice {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Ban {
     None,
-    /// Another store with its ID.
+    /// A different store with the host's ID was declared lost.
     Host,
-    /// The store with which it has last connected. A frame may outlast that store, so the receiver compares it.
+    /// The store with which the host last connected was declared lost. A frame may outlast that store, so the receiver
+    /// compares the store ID with its own.
     Store(StoreId),
 }
 

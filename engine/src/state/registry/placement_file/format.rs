@@ -153,7 +153,8 @@ mod tests {
         }
     }
 
-    /// Three records: group 1 is created, group 2 is created, and group 1 is deleted. With the state after each.
+    /// Three records: group 1 is created, group 2 is created, and group 1 is deleted. Also returns the state after each
+    /// record.
     fn three_records() -> (Vec<u8>, Vec<Records>) {
         let (mut file, mut states, mut records) = (Vec::new(), Vec::new(), Records::default());
         for (group, is_deleted) in [(GroupId(1), false), (GroupId(2), false), (GroupId(1), true)] {
