@@ -32,10 +32,6 @@ mod pages {
     struct Sharding;
     #[doc = include_str!("guide/hash-shards.md")]
     struct HashShards;
-    #[doc = include_str!("operate/backup.md")]
-    struct BackUpAndRestore;
-    #[doc = include_str!("reference/backup.md")]
-    struct Backup;
     #[doc = include_str!("operate/security.md")]
     struct Security;
 }
