@@ -1,8 +1,8 @@
 //! Finds a host that has a group, for the client, placement, splits and streams.
 //!
 //! Invariant: a group is absent only if every known host has denied having it, in several passes in a row. A host that
-//! gives no answer may have it, unless another one records its deletion. A lost host is known again once any host has
-//! met its new store.
+//! gives no answer may have the group, unless another host records the group's deletion. A lost host is known again
+//! once any host has met its new store.
 
 use crate::Node;
 use crate::rpc::{FanOut, Method, Requester};
@@ -58,14 +58,14 @@ pub(crate) async fn locate<F: Future, T>(
     Located::Absent
 }
 
-/// Whether an external client's list has every host that any listed one knows. It may be some seconds old.
+/// Whether an external client's list has every host that any listed host knows. The list may be some seconds old.
 pub(crate) async fn knows_all_hosts(rpc: &Requester) -> bool {
     let listed = rpc.hosts();
     let answers = rpc.call_all(listed.clone(), &KnownHosts, KNOWN_HOSTS_TIMEOUT).all().await;
     answers.values().all(|known| known.as_ref().is_ok_and(|known| known.is_subset(&listed)))
 }
 
-/// The hosts that this one takes for lost, although another may have met them with a new store.
+/// The hosts that this host considers lost, although another host may have met them with a new store.
 async fn returned_hosts(rpc: &Requester) -> BTreeSet<HostId> {
     let (lost, mut returned) = (rpc.local().map(|host| host.banned_hosts()).unwrap_or_default(), BTreeSet::new());
     if lost.is_empty() {
@@ -95,7 +95,8 @@ pub(crate) fn backoff(age: Duration) -> Duration {
     (age / 8).clamp(BACKOFF_MIN, BACKOFF_MAX)
 }
 
-/// Asks a host whether a group is known to be deleted, in this epoch or a later one. A host's client asks its own.
+/// Asks a host whether a group is known to be deleted, in this epoch or a later epoch. A client on a host asks that
+/// host.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct IsDeleted(pub(crate) GroupId, pub(crate) GroupEpoch);
 

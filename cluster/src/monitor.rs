@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// The least time between two health checks. It is longer if they would take more than a tenth of the time.
+/// The least time between two health checks. The interval is longer if the checks would take more than a tenth of the
+/// time.
 const CHECK_INTERVAL_NANOS: u64 = 15_000_000_000;
 const CHECK_DUTY_DIVISOR: u64 = 10;
 /// The age at which the result of a check is no longer reported.
@@ -17,13 +18,13 @@ const RESULT_NANOS_MAX: u64 = 600_000_000_000;
 /// The figures of a range store's RocksDB.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StoreStats {
-    /// The size of its tables.
+    /// The size of RocksDB's tables.
     pub table_bytes: u64,
-    /// What compactions have yet to rewrite, by its estimate.
+    /// RocksDB's estimate of the bytes that compactions have yet to rewrite.
     pub compaction_debt_bytes: u64,
-    /// The use of its block cache.
+    /// The bytes in use in RocksDB's block cache.
     pub cache_bytes: u64,
-    /// The size of its memtables.
+    /// The size of RocksDB's memtables.
     pub memtable_bytes: u64,
     /// The lookups in the block cache that have found their block.
     pub cache_hits: u64,
@@ -31,7 +32,7 @@ pub struct StoreStats {
     pub cache_misses: u64,
     /// How long writes were stopped or throttled.
     pub stall_micros: u64,
-    /// Whether they are now.
+    /// Whether writes are stopped or throttled now.
     pub is_throttled: bool,
 }
 
@@ -50,7 +51,7 @@ impl EventCounts {
 
 type StoreSource = Box<dyn Fn() -> Option<StoreStats> + Send + Sync>;
 
-/// The sources of those metrics on one host.
+/// The sources of one host's metrics about its range store, its backups and the cluster's health.
 #[derive(Default)]
 pub struct Monitor {
     store: OnceLock<StoreSource>,
@@ -102,8 +103,8 @@ impl Monitor {
 }
 
 impl Node {
-    /// The kinds of the findings of the last health check, and starts another if one is due. Only the catalog's leader
-    /// checks, or all its replicas while they know of none.
+    /// Returns the kinds of findings from the last health check, and starts another check if one is due. Only the
+    /// catalog's leader runs checks. While the catalog's replicas know of no leader, all of them run checks.
     pub fn recent_findings(self: &Arc<Self>) -> Option<Vec<FindingKind>> {
         let replica = self.catalog().ok().and_then(|catalog| self.host().group(catalog.id()));
         let is_responsible = replica.is_some_and(|it| it.leader().is_none_or(|(_, leader)| leader == it.replica));

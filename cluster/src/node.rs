@@ -105,7 +105,7 @@ impl Node {
         self.rpc.hosts()
     }
 
-    /// Adds a check to those that health, the status and a drain make of this host's files.
+    /// Adds a check of this host's files. Health, the status and a drain run these checks.
     pub fn add_file_check(&self, check: FileCheck) {
         self.file_checks.lock().push(check);
     }
@@ -144,8 +144,8 @@ impl Node {
         &self.missing
     }
 
-    /// The groups whose managed replica its factory could not restart, and that is still stopped and needed. Without
-    /// the factory a replica stays even after its deletion, so nothing shows whether it is needed.
+    /// The groups whose managed replica is still stopped and needed, because its factory could not restart it. Without
+    /// the factory, a replica stays even after its deletion, so nothing shows whether the replica is needed.
     pub fn unstarted_groups(&self) -> BTreeSet<GroupId> {
         let factories = self.host().factories.names();
         let is_stopped = |(group, replica): &(GroupId, ReplicaId)| {

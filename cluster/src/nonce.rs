@@ -1,8 +1,8 @@
 //! The nonce of a split. It is random except for its highest bit, which says that the parent was no longer in its first
-//! incarnation.
+//! epoch.
 //!
-//! A group has only one first incarnation, so the children that lack this bit have different keys, even if their parent
-//! is forgotten.
+//! A group has only one first epoch, so the children that lack this bit have different keys, even if their parent is
+//! forgotten.
 
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::group::GroupShared;
@@ -20,7 +20,7 @@ pub(crate) fn is_of_later_life(nonce: u32) -> bool {
     nonce & LATER_LIFE != 0
 }
 
-/// Whether the group descends from a split by a restored or recovered one.
+/// Whether the group descends from a split by a restored or recovered group.
 pub(crate) fn may_be_forked(lineage: &Lineage) -> bool {
     lineage.ancestors().any(|split| is_of_later_life(split.nonce))
 }

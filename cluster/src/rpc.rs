@@ -1,4 +1,4 @@
-//! The hosts that this one knows, and typed calls to them.
+//! The hosts that this host knows, and typed calls to them.
 //!
 //! Five services have encodings of their own. Every other request is a [`Method`].
 
@@ -81,7 +81,7 @@ pub struct HostEntry {
     pub zone: Option<String>,
     /// Whether the host has left the cluster for good.
     pub retired: bool,
-    /// The address of another machine that claims its ID.
+    /// The address of another machine that claims the same host ID.
     pub claimed_at: Option<String>,
     /// Set for the local host, while none of its seeds has answered. Any number of hosts may then be unknown.
     pub awaited_seeds: Option<AwaitedSeeds>,
@@ -132,7 +132,7 @@ impl Rpc {
         self.host.config.host
     }
 
-    /// The hosts that discovery knows, including this one and retired ones.
+    /// The hosts that discovery knows, including this host and retired hosts.
     pub fn directory(&self) -> Vec<HostEntry> {
         (self.directory)()
     }

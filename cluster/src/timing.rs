@@ -1,7 +1,7 @@
 //! The waits that the cluster layer's operations share, and those that tests shorten.
 //!
-//! Invariant: safety depends on none of them. A wait after which a busy host counts as down is a constant, because a
-//! test on a loaded machine needs it as much as production does.
+//! Invariant: safety depends on none of these waits. A wait after which a busy host counts as down is a constant,
+//! because a test on a loaded machine needs it as much as production does.
 
 use std::time::Duration;
 

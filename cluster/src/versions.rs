@@ -1,10 +1,10 @@
 //! The versions of the application's factories, and their finalization. See `docs/operate/upgrades.md`.
 //!
-//! A version is first *required*: a host that has recorded it opens with no lower one. Once all known hosts have done
-//! that it is *finalized*, and its commands are accepted. Hosts pass that on to each other, and so to hosts that join
-//! later.
+//! A version is first *required*: a host that has recorded it opens with no lower version. Once all known hosts have
+//! recorded the version, the version is *finalized*, and its commands are accepted. Hosts pass the finalization on to
+//! each other, and so to hosts that join later.
 //!
-//! Invariant: both numbers only rise, and are durable on a host before it acts on them.
+//! Invariant: the required and the finalized version only rise, and are durable on a host before it acts on them.
 
 use crate::rpc::Method;
 use crate::{Cluster, ClusterError, Node, PendingCluster, envelope};
@@ -23,7 +23,7 @@ const FILE: &str = "versions";
 const MAGIC: &str = "longboat-versions";
 const FORMAT: u32 = 1;
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// How often, and for how long each time, a host tries to pass its table to another. A new connection starts over.
+/// How often, and for how long each time, a host tries to pass its table to another host. A new connection starts over.
 const SPREAD_ATTEMPTS: u32 = 5;
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -33,10 +33,10 @@ struct Recorded {
     finalized: u32,
 }
 
-/// By the name of the factory.
+/// The recorded versions, by factory name.
 type Table = BTreeMap<String, Recorded>;
 
-/// Asks for the version of each of a host's factories, and the finalized one.
+/// Asks for the version of each of a host's factories, and the finalized version.
 #[derive(Serialize, Deserialize)]
 struct ListVersions;
 
@@ -62,7 +62,8 @@ impl Method for AskGroupVersion {
     type Reply = GroupVersion;
 }
 
-/// Asks for the factory of a host's replica of each group. Without a replica, it is the one that would adopt the group.
+/// Asks for the factory of a host's replica of each group. Without a replica, the reply names the factory that would
+/// adopt the group.
 #[derive(Serialize, Deserialize)]
 struct AskFactories(Vec<GroupId>);
 
@@ -71,7 +72,7 @@ impl Method for AskFactories {
     type Reply = BTreeMap<GroupId, String>;
 }
 
-/// Raises a host's table to this one.
+/// Raises a host's table to the given table.
 #[derive(Serialize, Deserialize)]
 struct RaiseVersions(Table);
 
@@ -249,7 +250,7 @@ impl Cluster {
 pub struct Finalized {
     /// The versions above 1, by the names of their factories.
     pub versions: BTreeMap<String, u32>,
-    /// Why a host could not be asked. It may have other factories.
+    /// Why a host could not be asked. That host may have other factories.
     pub unasked: Option<ClusterError>,
 }
 
@@ -293,8 +294,8 @@ pub(crate) async fn raise_all(
     Ok(())
 }
 
-/// Fails if `host` has a replica of a group of one of the factories that it is `lacking`. An older build may start that
-/// by hand, or by another factory.
+/// Fails if `host` has a replica of a group whose factory the host is `lacking`. An older build may start such a
+/// replica by hand, or by a different factory.
 async fn check_replicas(node: &Node, host: HostId, lacking: &[&String], deadline: Time) -> Result<(), ClusterError> {
     let (rpc, mut after) = (node.rpc(), None);
     loop {
@@ -315,7 +316,7 @@ async fn check_replicas(node: &Node, host: HostId, lacking: &[&String], deadline
     }
 }
 
-/// The versions above the first that the answering hosts share, and whether all of them have finalized those.
+/// The versions above 1 that the answering hosts share, and whether all those hosts have finalized these versions.
 fn targets(
     answers: &BTreeMap<HostId, Result<<ListVersions as Method>::Reply, CallError>>,
     only: Option<&str>,

@@ -28,7 +28,7 @@ pub(super) async fn run<F: Future>(barriers: Vec<F>, waiter: &mut Waiter<'_>) ->
     }
 }
 
-/// The host's running replica of the group, if it has state and is in `epoch` or a later one.
+/// The host's running replica of the group, if it has state and is in `epoch` or a later epoch.
 pub(super) fn full_replica(
     host: &HostShared,
     group: GroupId,

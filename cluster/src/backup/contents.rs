@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A verified export.
 pub(super) struct Export {
     pub(super) entry: BackupGroup,
-    /// The children that it names, until they are accounted for.
+    /// The children that the export names, until the backup has accounted for them.
     pub(super) children: Vec<SplitChild>,
     pub(super) lineage: Lineage,
     pub(super) members: Membership,
@@ -42,7 +42,7 @@ impl Export {
         self.lineage.parent().map(|link| link.parent)
     }
 
-    /// The state of its range, if it is one.
+    /// The state of the group's range, if the group is a range.
     pub(super) fn state(&self) -> Option<RangeState> {
         self.descriptor.as_ref().map(|descriptor| descriptor.state)
     }
@@ -87,12 +87,12 @@ impl Contents {
         self.exports.values()
     }
 
-    /// The keys that no export holds, or two do.
+    /// The keys that are in no export, or in two exports.
     pub(super) fn ownership_faults(&self) -> Vec<OwnershipFault> {
         ownership_faults(self.exports.iter().filter_map(|(group, export)| Some((*group, export.descriptor.as_ref()?))))
     }
 
-    /// The groups without descriptors that are exported beside a later incarnation of an ancestor, which owns their
+    /// The groups without descriptors that are exported beside a later epoch of an ancestor. The ancestor owns their
     /// keys again. Each group is paired with that ancestor.
     fn undone_splits(&self) -> impl Iterator<Item = (GroupId, GroupId)> {
         let is_undone = |&(link, child): &(SplitParent, GroupId)| {
@@ -124,15 +124,15 @@ impl Contents {
         self.exports().filter(|export| !is_settled(export)).map(|export| export.entry.group).collect()
     }
 
-    /// Leaves out the ranges whose keys others have taken over.
+    /// Leaves out the ranges whose keys other ranges have taken over.
     pub(super) fn remove_retired(&mut self) {
         let is_retired = |export: &Export| export.state() == Some(RangeState::Retired);
         self.known.retain(|group| !self.exports.get(group).is_some_and(is_retired));
         self.exports.retain(|_, export| !is_retired(export));
     }
 
-    /// Leaves out the ranges without an export whose entire key space the other ranges hold, such as a retired range
-    /// that has no quorum. `factory` names the factory of a range that merges, which has one key space.
+    /// Leaves out each range that has no export, if the other ranges hold its entire key space. An example is a retired
+    /// range without a quorum. `factory` names the factory of a range that merges. Such a factory has one key space.
     pub(super) fn remove_covered(&mut self, factory: impl Fn(GroupId) -> Option<String>) {
         let faulty = BTreeSet::from_iter(self.ownership_faults().into_iter().map(|fault| fault.space));
         let mut is_covered = BTreeMap::new();
@@ -145,7 +145,8 @@ impl Contents {
         self.known.retain(|group| self.exports.contains_key(group) || !is_needless(*group));
     }
 
-    /// The children of ranges that were merged into others: no export is theirs, and yet each key is in one.
+    /// The child ranges that were merged into other ranges. These children have no export, although each key is in some
+    /// export.
     pub(super) fn merged(&self, merges: impl Fn(GroupId) -> bool) -> BTreeSet<GroupId> {
         if !self.ownership_faults().is_empty() || self.exports().any(|export| export.entry.stale) {
             return BTreeSet::new();
@@ -174,8 +175,9 @@ impl Contents {
         }
     }
 
-    /// Leaves out the groups whose keys the export of an ancestor holds: it is stale, or a recovery has undone the
-    /// split since an earlier attempt exported a group that no longer `exists`. Returns each with that ancestor.
+    /// Leaves out each group whose keys are also in the export of an ancestor, and returns the group with that
+    /// ancestor. The overlap occurs if the ancestor's export is stale. It also occurs if an earlier attempt exported a
+    /// group that no longer `exists`, and a recovery has since undone the split.
     pub(super) fn remove_overlapping(
         &mut self,
         recorded_parent: impl Fn(GroupId) -> Option<GroupId>,

@@ -1,7 +1,8 @@
-//! Whether the export of an earlier attempt is of the group that has its ID now.
+//! Decides whether an earlier attempt's export belongs to the group that now has the same ID.
 //!
 //! A quorum of hosts on wrong directories can begin a group anew, with the same origin, terms and indexes. So an export
-//! does not show which of the two it is from, and the backup records the stores on which the hosts ran.
+//! does not show whether it is from the old or the new group. The backup therefore records the stores on which the
+//! hosts ran.
 
 use super::BackupError;
 use super::contents::Export;
@@ -19,13 +20,13 @@ const FILE: &str = "stores";
 const MAGIC: &str = "longboat-backup-stores";
 const VERSION: u32 = 1;
 
-/// Every store that a host has run on during the backup. Zero stands for one that is unknown.
+/// Every store that a host has run on during the backup. Zero stands for an unknown store.
 #[derive(Default)]
 pub(super) struct SeenStores {
     seen: BTreeSet<HostStore>,
-    /// How many of them the file has.
+    /// The number of stores that are saved in the file.
     saved: usize,
-    /// Release 0.1.2 or an earlier one has taken exports, and recorded nothing.
+    /// Release 0.1.2 or earlier has taken exports, and recorded no stores.
     is_partial: bool,
 }
 
@@ -40,14 +41,14 @@ struct HostStore {
 /// What to do with the export of an earlier attempt.
 pub(super) enum Verdict {
     Keep,
-    /// Too few of its voters can show that the group continues it.
+    /// Too few of the export's voters can show that the running group continues the export.
     Renew,
-    /// Either it or the running group may have begun anew, so neither may replace the other.
+    /// Either the exported group or the running group may have begun anew, so neither may replace the other.
     Refuse(String),
 }
 
 impl SeenStores {
-    /// Reads those of a backup that has exports.
+    /// Reads the recorded stores of a backup that has exports.
     pub(super) fn read(dir: &BackupDir) -> Result<Self, BackupError> {
         if !dir.has_file(FILE)? {
             return Ok(Self { is_partial: true, ..Self::default() });
@@ -66,7 +67,7 @@ impl SeenStores {
         }
     }
 
-    /// Must precede the exports that these stores have served.
+    /// Call this before writing the exports that came from these stores.
     pub(super) fn save(&mut self, dir: &BackupDir) -> Result<(), BackupError> {
         if self.saved != self.seen.len() {
             dir.write_file(FILE, &envelope::encode(MAGIC, VERSION, &self.seen).map_err(std::io::Error::other)?)?;
@@ -125,7 +126,7 @@ impl SeenStores {
     }
 }
 
-/// Why the export of a group's earlier incarnation cannot be kept.
+/// Why the export of a group's earlier epoch cannot be kept.
 pub(super) fn superseded(group: GroupId) -> String {
     format!("group {group} has been recovered, imported or restored since it began")
 }

@@ -1,9 +1,10 @@
 //! Takes or resumes a backup of the cluster, and accounts for each of its groups.
 //!
-//! By default the backup is one moment, which `consistent` takes. The rest of this comment is about other backups.
+//! By default the backup is one moment, which `consistent` takes. The rest of this comment is about backups that are
+//! not one moment.
 //!
-//! A pass surveys the hosts, exports the known groups, and then the children that those exports name. If
-//! a later survey finds a group that nothing names, any export may still hold its keys, so all are taken again first.
+//! A pass surveys the hosts, exports the known groups, and then the children that those exports name. If a later survey
+//! finds a group that nothing names, any export may still hold its keys, so all exports are taken again first.
 //!
 //! Invariant: an attempt finishes only if each export that is not stale covers a read barrier of that attempt.
 //!
@@ -41,7 +42,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The most passes of one attempt. Groups that appear after the last are skipped.
+/// The most passes of one attempt. Groups that appear after the last pass are skipped.
 const PASSES_MAX: usize = 3;
 /// The highest [`BackupOptions::pause_max`].
 const PAUSE_LIMIT: Duration = Duration::from_secs(60);
@@ -155,7 +156,7 @@ impl BackupSource {
         let _lock = dir.lock()?;
         let manifest = self.begin(dir, &cluster)?;
         let contents = Contents::resume(&manifest, earlier_exports(dir, &cluster, &mut waiter.reporter)?);
-        // The others must not be found again once their groups are known.
+        // The unlisted exports must not be found again once their groups are known.
         dir.remove_unlisted(contents.entries().chain(manifest.groups.iter().copied()))?;
         let earlier: Vec<_> = contents.entries().collect();
         let stores = if earlier.is_empty() { SeenStores::default() } else { SeenStores::read(dir)? };
@@ -195,8 +196,8 @@ impl BackupSource {
         Ok(BackupDir::new(&self.disk, &std::path::absolute(path).map_err(unnamed)?))
     }
 
-    /// Claims the directory with an unfinished manifest, or returns the manifest of the backup to resume. That one
-    /// stays in place, so that an incomplete backup remains usable if this attempt fails.
+    /// Claims the directory with an unfinished manifest, or returns the manifest of the backup to resume. An existing
+    /// manifest stays in place, so that an incomplete backup remains usable if this attempt fails.
     fn begin(&self, dir: &BackupDir, cluster: &ClusterScope) -> Result<BackupManifest, BackupError> {
         let own = cluster.manifest(Vec::new(), BTreeSet::new());
         let (host, id) = (self.node.host(), ClusterId(own.id));
@@ -255,15 +256,15 @@ impl BackupSource {
         host.hosted_replica(group).is_none() && (is_deleted || is_nowhere)
     }
 
-    /// Like [`Self::is_gone`], for a child that an export names. The catalog keeps no record of a merged range, and the
-    /// descriptors of the exports show if it is missing after all.
+    /// Like [`Self::is_gone`], for a child that an export names. The catalog keeps no record of a merged range. The
+    /// exports' descriptors show whether such a range is in fact missing.
     fn is_child_gone(&self, cluster: &ClusterScope, survey: &Inventory, parent: &Export, child: GroupId) -> bool {
         let is_unrecorded = cluster.record(child).is_none();
         (parent.state().is_some() && is_unrecorded && !survey.has(child)) || self.is_gone(cluster, survey, child)
     }
 }
 
-/// Verifies the exports of earlier attempts, deletes the corrupt exports, and returns the best of each group.
+/// Verifies the exports of earlier attempts, deletes the corrupt exports, and returns the best export of each group.
 fn earlier_exports(
     dir: &BackupDir,
     cluster: &ClusterScope,
@@ -335,7 +336,7 @@ impl Attempt<'_, '_> {
         let (mut tried, mut passes) = (BTreeSet::new(), 0);
         loop {
             let survey = Inventory::run(&source.node, &self.cluster, patience, &mut self.waiter).await?;
-            // Every export precedes this survey, so a child that it lacks is not yet to come.
+            // Every export precedes this survey, so a child that the survey lacks cannot appear later.
             self.contents
                 .add_children(|parent, split| source.is_child_gone(&self.cluster, &survey, parent, split.child));
             if passes == 0 {
@@ -432,7 +433,7 @@ impl Attempt<'_, '_> {
     }
 
     /// Changes the known groups if the `outdated` exports, whose barriers precede the survey, can be renewed first.
-    /// Returns whether it could.
+    /// Returns whether the renewal succeeded.
     async fn accept(
         &mut self,
         survey: &Inventory,
@@ -453,7 +454,7 @@ impl Attempt<'_, '_> {
         Ok(is_renewed)
     }
 
-    /// Lists the known groups in an unfinished manifest, so that a later attempt can tell which ones are new.
+    /// Lists the known groups in an unfinished manifest, so that a later attempt can tell which groups are new.
     fn record_known(&mut self) -> Result<(), BackupError> {
         if self.manifest.finished_unix_s.is_some() {
             return Ok(());
@@ -470,7 +471,8 @@ impl Attempt<'_, '_> {
         loop {
             self.contents.add_children(|export, split| {
                 let parent = export.entry.group;
-                // Hosts report at different times, so a child that is on none of them may have begun in between.
+                // Hosts report at different times, so a child that no host has reported may have begun between two
+                // reports.
                 let is_recorded = self.cluster.record(split.child).is_some_and(GroupRecord::is_deleted);
                 let has_record = is_recorded || host.deleted_life(split.child).is_some();
                 let surveyed = if has_record { survey.applied(parent) } else { survey.applied_by_all(parent) };
@@ -484,7 +486,7 @@ impl Attempt<'_, '_> {
                 self.export(survey, &wanted).await?;
                 continue;
             }
-            // A merge whose driver has failed ends without the lock, and a check needs none.
+            // A merge whose driver has failed ends without the lock, and a check needs no lock.
             let mut unsettled = self.contents.unsettled();
             unsettled.retain(|group| !self.failures.contains_key(group));
             if unsettled.is_empty()

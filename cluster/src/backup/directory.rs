@@ -1,8 +1,8 @@
 //! The files of a backup: `manifest`, `stores`, and exports in `groups/` or, if they had no read barrier, in `stale/`.
 //!
-//! Invariant: an export gets its final name only when it is complete, and its parent says whether it had a barrier. So
-//! the directory listing is the progress record of an interrupted backup. A bucket cannot rename, so there an export is
-//! complete once it has its last file.
+//! Invariant: an export gets its final name only when it is complete, and its parent directory says whether it had a
+//! barrier. So the directory listing is the progress record of an interrupted backup. A bucket cannot rename, so there
+//! an export is complete once it has its last file.
 
 #[cfg(feature = "s3")]
 use super::bucket::open as open_bucket;
@@ -93,7 +93,7 @@ impl BackupDir {
         Self { disk: NamedDisk::wrap(disk), path: path.to_owned(), bucket: None, plain: OnceLock::new() }
     }
 
-    /// A directory on `disk`, or a prefix if `path` is the URL of one. Sends no request, but may block.
+    /// A directory on `disk`, or a prefix if `path` is a bucket URL. Sends no request, but may block.
     pub fn locate(disk: &SharedDisk, path: &Path) -> io::Result<Self> {
         let Some((bucket, _)) = split_url(path)? else { return Ok(Self::new(disk, path)) };
         let bucket = open_bucket(bucket)?;
@@ -233,9 +233,11 @@ impl BackupDir {
         BackupError::CannotResume { dir: self.path.clone(), reason }
     }
 
-    /// Creates the parents of the exports, and makes the names in them durable: a crashed process may not have.
+    /// Creates the parents of the exports, and makes the names in those directories durable. A crashed process may not
+    /// have synced the names.
     pub(super) fn sync_exports(&self) -> io::Result<()> {
-        // First, so that a power loss cannot keep these directories and lose the manifest that claims them.
+        // This sync comes first. Otherwise a power loss could keep the export directories and lose the manifest that
+        // claims them.
         self.disk.sync_dir(&self.path)?;
         for dir in [self.exports(false), self.exports(true)] {
             self.disk.create_dir_all(&dir)?;
@@ -288,7 +290,8 @@ impl BackupDir {
         self.disk.create(&self.incoming(name.group).join(file))
     }
 
-    /// Durably gives an incoming export its name. One that has this name already stays, since a manifest may list it.
+    /// Durably gives an incoming export its name. An export that already has this name is kept, since a manifest may
+    /// list it.
     pub(super) fn publish_incoming(&self, name: ExportName) -> io::Result<()> {
         if self.disk.exists(&self.export(name))? {
             self.remove_incoming(name.group)?;

@@ -20,14 +20,15 @@ use std::time::Duration;
 
 /// The maximum number of concurrent exports. Each takes up to three descriptors.
 const EXPORTS_MAX: usize = 16;
-/// The ticks that aborted exports have to remove their files. One whose state machine is stalled never does.
+/// The ticks that aborted exports have to remove their files. An export whose state machine is stalled never removes
+/// its files.
 const ABORT_TICKS: usize = 10;
 
 /// What to export.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct ExportSpec {
     pub(super) group: GroupId,
-    /// The earliest epoch that will do.
+    /// The earliest acceptable epoch.
     pub(super) epoch: GroupEpoch,
     /// The read index that the export must cover, or `None` for a stale export.
     pub(super) barrier: Option<Index>,
@@ -72,7 +73,7 @@ impl<'a> Exporter<'a> {
         waiter.reporter.begin(BackupPhase::Export, tasks.len())?;
         let (mut waiting, mut in_flight, mut results) = (tasks.into_iter(), Vec::new(), Vec::new());
         let mut running = BTreeMap::<GroupId, Task<'_>>::new();
-        // Small exports wait for a bucket without a turn.
+        // A small export holds no turn while it waits for a bucket.
         let in_flight_max = if self.dir.is_bucket() { EXPORTS_MAX } else { at_once(self.host) };
         let outcome = async {
             loop {
@@ -145,7 +146,7 @@ pub(super) fn at_once(host: &HostShared) -> usize {
     host.config.snapshot_saves_max.clamp(1, EXPORTS_MAX)
 }
 
-/// Exports the host's replica to `dir`. It need not be the one that has passed the barrier.
+/// Exports the host's replica to `dir`. That replica need not be the replica that has passed the barrier.
 pub(super) async fn export_here(
     host: &HostShared,
     spec: ExportSpec,

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long hosts are asked again if they could not hide a group.
+/// The time for which a survey retries the silent hosts that could not hide a group.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The groups of the cluster, as far as a survey has found them.
@@ -38,20 +38,22 @@ pub(super) struct Inventory {
 #[derive(Default)]
 struct Location {
     applied: Index,
-    /// What each holder had applied when it reported, or this host before the survey.
+    /// The index that every holder had applied when it reported. For this host, the index is from before the survey.
     applied_by_all: Index,
     epoch: GroupEpoch,
     factory: Option<String>,
-    /// The running full replicas of that epoch.
+    /// The running full replicas of the group's latest epoch.
     holders: Vec<Holder>,
-    /// The hosts of the replicas that a replica with a newer membership has removed or fenced. They may have begun the
-    /// group anew, and then pass a barrier.
+    /// The hosts of the replicas that a replica with a newer membership has removed or fenced. The excluded replicas
+    /// may have begun the group anew, and could then pass a barrier.
     excluded: Vec<HostId>,
-    /// The newest membership, unless all replicas of that epoch are joining.
+    /// The newest membership, unless all replicas of the latest epoch are joining.
     members: Option<Membership>,
-    /// The replicas of those members that none has fenced, and that have not fenced a quorum, with their last changes.
+    /// The trusted replicas among `members`, each with its last membership change. No replica has fenced a trusted
+    /// replica, and a trusted replica has not fenced a quorum.
     trusted: BTreeMap<(HostId, ReplicaId), Index>,
-    /// A host that has fenced a quorum, of which a member runs. Nothing shows whether that has begun the group anew.
+    /// A host that has fenced a quorum in which some member still runs. Nothing shows whether that quorum has begun the
+    /// group anew.
     dissenter: Option<HostId>,
 }
 
@@ -117,7 +119,7 @@ impl Location {
 }
 
 impl Inventory {
-    /// Surveys the hosts. While a silent host could hide a group, it repeats that for up to `patience`.
+    /// Surveys the hosts. While a silent host could hide a group, the survey is repeated for up to `patience`.
     pub(super) async fn run(
         node: &Arc<Node>,
         cluster: &ClusterScope,
@@ -162,8 +164,8 @@ impl Inventory {
         Ok(Self { groups, hosts: survey.reports.keys().copied().collect(), silent, hiding, is_conclusive, spaces })
     }
 
-    /// The faults of the key spaces of which no range is among the `exported` groups, and whose first group is deleted,
-    /// so that no record calls for an export. That may have happened since the survey.
+    /// The faults of the key spaces that have no range among the `exported` groups, and whose first group is deleted.
+    /// No catalog record calls for an export of such a key space. The deletion may have happened since the survey.
     pub(super) fn lacking_spaces(&self, cluster: &ClusterScope, exported: &[ClusterGroup]) -> Vec<OwnershipFault> {
         let factories = BTreeSet::from_iter(exported.iter().filter_map(|group| group.factory.as_ref()));
         let is_emptied = |space: &&KeySpace| cluster.record(space.first).is_some_and(GroupRecord::is_deleted);
@@ -189,7 +191,7 @@ impl Inventory {
     }
 
     /// The hosts that can export the group: `local`, then followers, since an export may pause its replica. For a
-    /// `stale` export, the most advanced ones come first.
+    /// `stale` export, the most advanced replicas come first.
     pub(super) fn holders(&self, group: GroupId, local: HostId, stale: bool) -> Vec<HostId> {
         let mut holders: Vec<_> = self.groups.get(&group).into_iter().flat_map(|location| &location.holders).collect();
         holders.sort_by_key(|h| {
@@ -217,7 +219,8 @@ impl Inventory {
         self.groups.get(&group).filter(|location| location.epoch == epoch)?.members.as_ref()
     }
 
-    /// The last membership change of a member that its host has reported, unless a fence sets it apart from the others.
+    /// The last membership change of a member that its host has reported, unless a fence sets the member apart from the
+    /// other members.
     pub(super) fn last_change(&self, group: GroupId, host: HostId, replica: ReplicaId) -> Option<Index> {
         self.groups.get(&group)?.trusted.get(&(host, replica)).copied()
     }
@@ -226,7 +229,7 @@ impl Inventory {
         self.hosts.iter().copied()
     }
 
-    /// The splits of `group` up to this index happened before the reports of all hosts that got their children.
+    /// Each split of `group` up to this index happened before the hosts of the split's child reported.
     pub(super) fn applied_by_all(&self, group: GroupId) -> Index {
         self.groups.get(&group).map_or(Index::ZERO, |location| location.applied_by_all)
     }

@@ -99,8 +99,8 @@ impl ClusterManifest {
         Self::counts_on(self.operations, timeline)
     }
 
-    /// Whether an operation counter began at this timeline's ID. IDs are random, so they are much further apart than
-    /// any count.
+    /// Whether an operation counter started from this timeline's ID. Timeline IDs are random, so two IDs differ by far
+    /// more than any count of operations.
     pub(crate) fn counts_on(operations: u64, timeline: longboat_engine::TimelineId) -> bool {
         u32::try_from(operations.wrapping_sub(timeline.bits())).is_ok()
     }
@@ -214,15 +214,16 @@ impl SkippedGroup {
     pub(crate) const DISPLACED: &str =
         "a restore or a recovery may have returned its keys to an ancestor; see `longboat cluster health`";
 
-    /// Part of the format too.
+    /// Like `DISPLACED`, this text is part of the format.
     pub(crate) const UNSELECTED: &str = "it was not selected";
 
-    /// Returns whether the backup was limited to [other groups](crate::backup::BackupOptions::groups).
+    /// Returns whether this group was skipped because the backup's [selection](crate::backup::BackupOptions::groups)
+    /// does not include it.
     pub fn is_unselected(&self) -> bool {
         self.reason == Self::UNSELECTED
     }
 
-    /// Whether other groups had the keys of this one.
+    /// Whether this group was skipped because different groups had its keys.
     #[doc(hidden)]
     pub fn is_displaced(&self) -> bool {
         self.reason == Self::DISPLACED
@@ -265,7 +266,7 @@ impl BackupManifest {
         self.groups.iter().map(|export| export.group).chain(skipped.map(|skipped| skipped.group)).collect()
     }
 
-    /// The oldest version that can express this manifest, so that a cluster that is rolled back can restore it.
+    /// The oldest format version that can express this manifest, so that a cluster that is rolled back can restore it.
     fn version(&self) -> u32 {
         let is_new = |cause| matches!(cause, SkipCause::Elsewhere | SkipCause::Missing | SkipCause::Added);
         let needs_2 = self.lineage || !self.unreachable.is_empty() || self.skipped.iter().any(|g| is_new(g.cause));

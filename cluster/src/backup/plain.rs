@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The export in `dir`, or else the exports in its subdirectories. Those of interrupted exports do not count.
+/// The export in `dir`, or else the exports in its subdirectories. The directories of interrupted exports do not count.
 pub(super) fn find(disk: &SharedDisk, dir: &Path) -> Result<BTreeMap<GroupId, PathBuf>, BackupError> {
     let is_export = |dir: &Path| FILES.iter().any(|file| disk.exists(&dir.join(file)).unwrap_or(false));
     let is_finished = |name: &PathBuf| !name.to_string_lossy().starts_with('.') && !is_temporary(name);
@@ -35,7 +35,8 @@ fn is_temporary(name: &Path) -> bool {
     name.extension().is_some_and(|extension| extension == "tmp")
 }
 
-/// The manifest of these exports. Its ID depends only on them, so that a repeated restore recognizes them.
+/// The manifest of these exports. The manifest's ID depends only on the exports, so that a repeated restore recognizes
+/// the exports.
 pub(super) fn manifest(disk: &SharedDisk, exports: &BTreeMap<GroupId, PathBuf>) -> Result<BackupManifest, BackupError> {
     let groups = exports.values().map(|dir| describe(disk, dir)).collect::<Result<Vec<_>, _>>()?;
     Ok(BackupManifest {

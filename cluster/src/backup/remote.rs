@@ -1,6 +1,7 @@
 //! Runs a group's barrier and export on whichever host can, and copies the export into the backup.
 //!
-//! Replicas move and split meanwhile, so the hosts that the survey found are only asked first.
+//! Replicas move and split during a backup. So the hosts that the survey found are asked first, but other hosts are
+//! asked too.
 
 use super::contents::Export;
 use super::directory::{BackupDir, ExportName};
@@ -36,7 +37,7 @@ pub(super) struct Remote {
 
 /// An export that is in the backup.
 pub(super) enum Stored {
-    /// It has this index, and must still be read back.
+    /// The export has this index, and must still be read back.
     Unverified(Index),
     Verified(Box<Export>),
 }
@@ -44,11 +45,11 @@ pub(super) enum Stored {
 /// Where to look for a group.
 #[derive(Clone)]
 pub(super) struct Sources {
-    /// The hosts that are known to have it, in the order in which they are asked.
+    /// The hosts that are known to have the group, in the order in which they are asked.
     pub(super) holders: Vec<HostId>,
-    /// The hosts whose replicas it has removed or fenced. They can give only a stale export.
+    /// The hosts whose replicas the group has removed or fenced. These hosts can give only a stale export.
     pub(super) excluded: Vec<HostId>,
-    /// The incarnation that the catalog records.
+    /// The group's identity according to the catalog.
     pub(super) life: Option<GroupIdentity>,
     /// Set if the holders are to export their pins. No other host is asked then.
     pub(super) pinned: Option<PinnedSpan>,
@@ -70,8 +71,8 @@ impl Remote {
         first.iter().copied().chain(self.node.hosts().into_iter().filter(|host| !first.contains(host))).collect()
     }
 
-    /// Whether the host's replica may be the wanted group, and not another with its ID. An export does not tell them
-    /// apart.
+    /// Whether the host's replica may be the wanted group, and not a different group with the same ID. An export does
+    /// not tell such groups apart.
     async fn may_have(&self, host: HostId, sources: &Sources, timeout: Duration) -> bool {
         let Some(life) = sources.life.filter(|_| !sources.holders.contains(&host)) else { return true };
         let reply = self.node.rpc().call(host, &Inspect { group: life.group, machine: None }, timeout).await;
@@ -79,7 +80,7 @@ impl Remote {
         replica.is_some_and(|replica| replica.identity().relation_to(life) != Relation::Unrelated)
     }
 
-    /// Asks the hosts in turn until one's replica has passed a barrier.
+    /// Asks the hosts in turn until some host's replica has passed a barrier.
     pub(super) async fn barrier(
         &self,
         (group, epoch): (GroupId, GroupEpoch),
@@ -104,7 +105,7 @@ impl Remote {
                         failure = at(host, &SkippedGroup::new(group, SkipCause::NoQuorum, reason));
                     }
                     Ok(Ok(passed)) => return Ok((host, passed)),
-                    // A replica that could give a stale export says more than one that is stopped.
+                    // A replica that could give a stale export says more than a stopped replica.
                     Ok(Err(skipped))
                         if is_running(&skipped) || !(is_running(&failure) || skipped.cause.needs_other_host()) =>
                     {
@@ -198,7 +199,7 @@ impl Remote {
         }
         let copied = copy(&lease, spec, dir).await;
         if copied.is_err() {
-            // The end of the attempt removes it otherwise.
+            // If this removal fails, the end of the attempt removes the incoming export.
             let _ = dir.remove_incoming(spec.group);
         }
         copied.map(Stored::Unverified).map_err(|error| failed(&*error))

@@ -19,8 +19,8 @@ use std::time::Duration;
 /// The least time for a request to the catalog, however short the barriers' timeout is.
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
-/// The origin that is recorded for a merged range, whose own is forgotten. Unlike zero it matches no replica, so the
-/// record deletes none.
+/// The origin that is recorded for a merged range, whose real origin is forgotten. Unlike zero, this value matches no
+/// replica, so the record deletes no replica.
 const MERGED_ORIGIN: u64 = 1;
 
 /// The cluster, during one attempt at its backup.
@@ -68,23 +68,23 @@ impl ClusterScope {
         self.contents.groups.keys().copied().filter(|group| self.is_live(*group))
     }
 
-    /// Whether the catalog has given the group ID of this incarnation to another group.
+    /// Whether the catalog has given the group ID in `life` to a different group.
     pub(super) fn is_twin(&self, life: GroupIdentity) -> bool {
         self.life(life.group).is_some_and(|recorded| life.relation_to(recorded) == Relation::Unrelated)
     }
 
-    /// The group's incarnation according to the catalog, unless the group was deleted.
+    /// The group's identity according to the catalog, unless the group was deleted.
     pub(super) fn life(&self, group: GroupId) -> Option<GroupIdentity> {
         self.record(group).filter(|record| !record.is_deleted()).map(|record| record.identity(group))
     }
 
-    /// Whether the catalog records a deletion that has ended this incarnation.
+    /// Whether the catalog records a deletion that has ended the epoch in `life`.
     pub(super) fn is_deleted(&self, life: GroupIdentity) -> bool {
         let record = self.record(life.group).filter(|record| record.state == GroupState::Deleted);
         record.is_some_and(|record| life.ends_with(record.identity(life.group)))
     }
 
-    /// Whether this incarnation may be the group with its ID: it is no twin, and its deletion has not begun.
+    /// Whether `life` may identify the group that now has its ID: `life` is no twin, and its deletion has not begun.
     pub(super) fn may_exist(&self, life: GroupIdentity) -> bool {
         match self.record(life.group) {
             Some(record) if record.is_deleted() => !life.ends_with(record.identity(life.group)),
@@ -93,9 +93,10 @@ impl ClusterScope {
         }
     }
 
-    /// Reads the catalog's groups again. Returns those that may have existed just before, whether or not the hosts that
-    /// have `answered` had them: all that have begun or ended since the last reading, and those whose creation may have
-    /// succeeded on other hosts. A split's child is left out, since its parent's export names it.
+    /// Reads the catalog's groups again. Returns the groups that may have existed just before, even if the `answered`
+    /// hosts lacked them. These are the groups that have begun or ended since the last reading, and the groups whose
+    /// creation may have succeeded on hosts outside `answered`. A split's child is left out, since its parent's export
+    /// names it.
     pub(super) async fn unlisted_groups(
         &self,
         answered: &BTreeSet<HostId>,
@@ -114,9 +115,8 @@ impl ClusterScope {
         Ok(groups.filter(is_unlisted).map(|(group, _)| group).collect())
     }
 
-    /// The voters that an exported group is to regain, or has regained since, if they are more than the export has.
-    /// An export with a member that awaits its promotion always has a number, which tells a restore to drop that
-    /// member.
+    /// The number of voters that an exported group is to regain or has regained, if the export has fewer voters. An
+    /// export with a member that awaits its promotion always has a number, which tells a restore to drop that member.
     pub(super) fn voters_to_regain(&self, export: &Export) -> Option<usize> {
         let (epoch, members) = (export.entry.epoch, &export.members);
         // The catalog may not have heard of a new child yet, which begins like its parent.
@@ -156,8 +156,8 @@ impl ClusterScope {
         finalized.filter(|(_, version)| *version > FIRST_VERSION).collect()
     }
 
-    /// Describes the cluster of which `groups` were exported. They are sorted. The `merged` ranges count as deleted,
-    /// since a restored catalog could not otherwise tell them from lost ones.
+    /// Describes the cluster of which `groups` were exported. `groups` is sorted. The `merged` ranges count as deleted,
+    /// since a restored catalog could not otherwise tell them from lost ranges.
     pub(super) fn manifest(&self, groups: Vec<ClusterGroup>, merged: BTreeSet<GroupId>) -> ClusterManifest {
         let catalog::Summary { record, policy, hosts, next_id, .. } = &self.contents.summary;
         let is_exported = |group: &GroupId| groups.binary_search_by_key(group, |exported| exported.group).is_ok();
@@ -199,7 +199,7 @@ async fn read(
 /// Checks that `manifest` is a backup of the cluster with this ID.
 ///
 /// # Errors
-/// [`BackupError::ClusterMismatch`] if it is one of another cluster.
+/// [`BackupError::ClusterMismatch`] if the backup belongs to another cluster.
 pub(crate) fn check_cluster(manifest: &BackupManifest, found: ClusterId) -> Result<(), BackupError> {
     match manifest.cluster.as_ref().map(|cluster| ClusterId(cluster.id)).filter(|backup| *backup != found) {
         Some(backup) => Err(BackupError::ClusterMismatch { backup, found }),

@@ -25,15 +25,15 @@ use std::time::Duration;
 pub(crate) const FILES: [&str; 2] = ["snapshot.bin", "snapshot.meta"];
 /// The bytes per reply. Appends share the lane, and wait behind them.
 pub(super) const CHUNK_BYTES: u64 = 256 << 10;
-/// The most spools of a host: those of four backups.
+/// The most spools of a host: enough for four backups.
 const SPOOLS_MAX: usize = 64;
 /// How long a spool is kept without a read. The caller may be verifying another large export meanwhile.
 const LEASE: Duration = Duration::from_secs(600);
-/// How long a read waits for its export, and how often it and the spool's task look at the spool.
+/// How long a read waits for its export, and how often the read and the spool's task look at the spool.
 const READ_WAIT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
 
-/// Runs a read barrier on the host's replica, if that is a full member in `epoch` or a later one.
+/// Runs a read barrier on the host's replica, if the replica is a full member in `epoch` or a later epoch.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Barrier {
     pub(super) group: GroupId,
@@ -107,7 +107,7 @@ impl Method for Release {
 
 struct Spool {
     group: GroupId,
-    /// Numbers the directory. The snapshot store remembers each export directory, so they are reused.
+    /// Numbers the directory. The snapshot store remembers each export directory, so the directories are reused.
     slot: usize,
     expires: Mutex<Time>,
     released: AtomicBool,

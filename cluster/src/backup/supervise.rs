@@ -1,5 +1,5 @@
 //! Runs a backup on a thread of its own, because any call on its directory may hang. The calling thread reports the
-//! progress and such a stall, and can give up during one.
+//! progress and such a stall, and can give up during a stall.
 
 use super::wait::{TICK, check_running};
 use super::{BackupError, BackupLocation, BackupProgress, BackupReport};
@@ -67,7 +67,7 @@ struct Stall {
 }
 
 impl Stall {
-    /// Returns for how many milliseconds the directory has been stalled, and logs the start and end of that.
+    /// Returns for how many milliseconds the directory has been stalled, and logs the start and end of a stall.
     fn check(&mut self, host: &HostShared) -> u64 {
         let since = |call| self.call.filter(|(seen, _)| *seen == call).unwrap_or_else(|| (call, Instant::now()));
         self.call = host.oldest_disk_call(&self.dir).map(since);

@@ -9,7 +9,7 @@ pub(super) struct Turns {
     waiting: Cell<Option<Waker>>,
 }
 
-/// Ends when dropped.
+/// An export's turn, which ends when this value is dropped.
 pub(super) struct Turn<'a>(&'a Turns);
 
 impl Turns {

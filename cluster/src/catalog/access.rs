@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const REPAIR_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(366 * 24 * 3600);
-/// The longest that an outcome delays its operation. The catalog's leader records one that is lost.
+/// The longest that recording an outcome may delay its operation. If the outcome is lost, the catalog's leader records
+/// it.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One generation of the catalog, as seen from one host. Reads are linearizable.
@@ -55,7 +56,7 @@ impl Catalog {
     /// Reads everything except the groups.
     pub async fn summary(&self, timeout: Duration) -> Result<Summary> {
         let mut summary: Summary = self.read(&Query::Summary, timeout).await?;
-        // A restore in place can raise the hosts' generation above the one in the catalog's state.
+        // A restore in place can raise the hosts' generation above the generation in the catalog's state.
         summary.record.generation = summary.record.generation.max(self.record().generation);
         Ok(summary)
     }
@@ -98,13 +99,13 @@ impl Catalog {
             groups.extend(page.groups);
             after = page.next;
             if after.is_none() {
-                // Last, so that `next_id` is above the IDs of these groups.
+                // The summary is read last, so that `next_id` is above the IDs of these groups.
                 return Ok(Contents { summary: self.summary(rpc.until(deadline)).await?, groups });
             }
         }
     }
 
-    /// Reads the operations that have begun. The timeout is that of each page.
+    /// Reads the operations that have begun. The timeout applies to each page.
     pub(crate) async fn unfinished(&self, timeout: Duration) -> Result<Vec<Unfinished>> {
         let mut all = Vec::<Unfinished>::new();
         loop {
@@ -139,7 +140,7 @@ impl Catalog {
         self.change(&Command::SetHostState(host, state), timeout).await
     }
 
-    /// Marks `host` as leaving. Returns false instead if another host has begun to leave that is not in `seen`.
+    /// Marks `host` as leaving. Returns false instead if a host outside `seen` has begun to leave.
     pub(crate) async fn begin_leaving(&self, host: HostId, seen: BTreeSet<HostId>, timeout: Duration) -> Result<bool> {
         self.change(&Command::Leave(host, seen), timeout).await
     }

@@ -6,11 +6,11 @@
 //! - A host takes the record of a rebuilt catalog only if it has taken part in the rebuild, or may rejoin.
 //! - A host that joins a missed rebuild unasked forgets its deletions of later epochs, which may have been used again.
 //! - No deletion is recorded while the record changes.
-//! - A restore below feature level 3 started no timeline. A host that has missed one forgets its deletions, which the
-//!   restore may have undone, before it takes the new record. It tells another host of a deletion only after the two
-//!   have compared their records.
+//! - A restore below feature level 3 started no timeline. A host that has missed such a restore forgets its deletions,
+//!   which the restore may have undone, before it takes the new record. It tells another host of a deletion only after
+//!   the two have compared their records.
 //! - A host that joins a cluster after its initialization forgets its deletions too. The catalog has all of the
-//!   cluster's own, and another one may name a group that was created alike on other directories.
+//!   cluster's own deletions, and any further deletion may name a group that was created alike on other directories.
 
 use super::{BRIEF_TIMEOUT, Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
 use crate::identity::{ClusterRecord, Stored};
@@ -35,7 +35,7 @@ pub(crate) struct Records {
     /// Locked exclusively while the records change.
     file: RwLock<PeerFile>,
     stored: Mutex<Stored>,
-    /// The hosts that have compared their record with this one since they connected.
+    /// The hosts that have compared their record with this host's record since they connected.
     compared: Mutex<BTreeSet<HostId>>,
     /// The hosts whose record, when last compared, was that of another cluster.
     foreign: Mutex<BTreeSet<HostId>>,
@@ -98,14 +98,14 @@ impl Records {
     }
 }
 
-/// No restore or recovery begins a first epoch, so only the other deletions could end an incarnation that has begun
+/// No restore or recovery begins a first epoch. So only the deletion of a later epoch could end an epoch that has begun
 /// since.
 fn forget_deletions_of_later_epochs(placement: &PlacementFile) -> io::Result<()> {
     placement.retain_deletions(|group| placement.deleted(group).is_some_and(|it| it.history().epoch() <= FIRST_EPOCH));
     placement.flush()
 }
 
-/// Offers records to a host, which keeps those that are later than its own.
+/// Offers records to a host, which keeps the offered records that are later than its own records.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Exchange(pub(crate) Stored);
 
@@ -176,7 +176,7 @@ impl Node {
         Some(action(local.records.established()))
     }
 
-    /// The hosts that may know of a restore which this one has missed.
+    /// The hosts that may know of a restore which this host has missed.
     pub(crate) fn uncompared_hosts(&self) -> BTreeSet<HostId> {
         let Some(_) = self.catalog_record() else { return BTreeSet::new() };
         let mut hosts = &self.hosts() - &self.local().records.compared.lock();
@@ -184,7 +184,8 @@ impl Node {
         hosts
     }
 
-    /// Exchanges the established record with those of `hosts` that have not done so. Returns whether all answered.
+    /// Exchanges the established record with each of `hosts` that has not compared records with this host yet. Returns
+    /// whether all answered.
     pub(crate) async fn compare_records(self: &Arc<Self>, hosts: BTreeSet<HostId>, timeout: Duration) -> Result<bool> {
         let records = &self.local().records;
         let offer = |established| Stored { established, proposed: None };
@@ -208,7 +209,8 @@ impl Node {
             } else {
                 records.foreign.lock().remove(&host);
             }
-            // Two hosts without a record may both have missed it, so only that answer is never kept.
+            // Two hosts without a record may both have missed the record, so a comparison between two such hosts is
+            // never remembered.
             records.compared.lock().extend(own.map(|_| host));
         }
         Ok(is_complete)
@@ -217,8 +219,8 @@ impl Node {
     /// The known hosts that belong to another cluster. Only a host that has connected since its last comparison is
     /// asked.
     ///
-    /// Two clusters can have groups with the same ID, history and replica IDs, so what one says of a group may be taken
-    /// for news of the other's.
+    /// Two clusters can have groups with the same ID, history and replica IDs, so a report about one cluster's group
+    /// could be mistaken for a report about the other cluster's group.
     pub(crate) async fn foreign_hosts(self: &Arc<Self>, timeout: Duration) -> Result<BTreeSet<HostId>> {
         let Some(_) = self.catalog_record() else { return Ok(BTreeSet::new()) };
         let uncompared = self.uncompared_hosts();
@@ -258,7 +260,7 @@ impl Node {
         })
     }
 
-    /// The catalog, if this host or one of `hosts` that answers knows of one.
+    /// The catalog, if this host or one of `hosts` that answers knows of a catalog.
     pub(crate) async fn catalog_among(
         self: &Arc<Self>,
         hosts: BTreeSet<HostId>,
@@ -270,11 +272,11 @@ impl Node {
         Ok(self.catalog().ok())
     }
 
-    /// The catalog. A host that knows of none first asks the others.
+    /// The catalog. A host that knows of no catalog first asks the other hosts.
     ///
     /// # Errors
-    /// [`ClusterError::NoCatalog`] if no host that answers knows of one, and [`ClusterError::Unreachable`] if none
-    /// answers.
+    /// [`ClusterError::NoCatalog`] if no host that answers knows of a catalog, and [`ClusterError::Unreachable`] if no
+    /// host answers.
     pub async fn find_catalog(self: &Arc<Self>, timeout: Duration) -> Result<Catalog> {
         let (rpc, grace) = (self.rpc(), self.rpc().after(CONNECT_GRACE.min(timeout / 2)));
         while self.catalog.get().is_some() && self.catalog_record().is_none() {

@@ -29,7 +29,7 @@ impl Catalog {
     /// Waits for the lock, in the order of arrival. `holder` describes the caller to those who wait.
     ///
     /// # Errors
-    /// [`ClusterError::Locked`] if the other kind still has the lock after `timeout`.
+    /// [`ClusterError::Locked`] if a holder of another `LockKind` still has the lock after `timeout`.
     pub async fn lock(&self, kind: LockKind, holder: &str, timeout: Duration) -> Result<CatalogLock> {
         if !(1..=HOLDER_BYTES_MAX).contains(&holder.len()) {
             return Err(ClusterError::Invalid(format!("a lock's holder must have 1 to {HOLDER_BYTES_MAX} bytes")));
@@ -83,8 +83,8 @@ impl CatalogLock {
         })
     }
 
-    /// Records the intent to delete this incarnation, if the lock has been held without a gap, and releases it. Returns
-    /// whether the deletion has begun.
+    /// Records the intent to delete the group epoch in `life`, if the lock has been held without a gap, and releases
+    /// the lock. Returns whether the deletion has begun.
     pub(crate) async fn begin_deletion(self, life: GroupIdentity, timeout: Duration) -> Result<bool> {
         let command = Command::DeleteLocked { group: life.group, history: life.history.0, token: *self.token };
         self.catalog.change(&command, timeout).await

@@ -8,8 +8,10 @@
 //! Whatever also needs placement is in [`upkeep`](crate::upkeep).
 //!
 //! Invariants:
-//! - No read, write, election or restart of another group waits for it. A host without a record runs no task for it.
-//! - An ID that it has given to one creation or split is never given to another while that one may have happened.
+//! - No read, write, election or restart of another group waits for the catalog. A host without a record runs no task
+//!   for the catalog.
+//! - An ID that the catalog has given to one creation or split is never given again while that creation or split may
+//!   have happened.
 
 mod access;
 mod api;
@@ -91,7 +93,8 @@ impl Node {
     /// The catalog that this host knows of.
     ///
     /// # Errors
-    /// [`ClusterError::NoCatalog`] if it knows of none, or [`ClusterError::NotFounded`] if the host is empty too.
+    /// [`ClusterError::NoCatalog`] if the host knows of no catalog, or [`ClusterError::NotFounded`] if the host is
+    /// empty too.
     pub fn catalog(self: &Arc<Self>) -> Result<Catalog> {
         Ok(Catalog::new(self, self.catalog_record().ok_or_else(|| ClusterError::without_catalog(self.host()))?))
     }
@@ -121,8 +124,8 @@ fn start_tasks(node: &Arc<Node>) {
     (node.local().on_record)(node);
 }
 
-/// Tells a host of the record at once. A new one may get replicas within moments, and a restore or a recovery needs the
-/// record to tie them to the cluster.
+/// Tells a host of the record at once. A new host may get replicas within moments, and a restore or a recovery needs
+/// the record to tie them to the cluster.
 fn greet(node: Arc<Node>, host: HostId) {
     Arc::clone(&node).spawn(async move { _ = node.compare_records([host].into(), REQUEST_TIMEOUT).await });
 }

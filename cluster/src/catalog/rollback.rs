@@ -13,7 +13,7 @@ pub(crate) const ROLLBACK_LEVEL: u32 = 5;
 /// What is left to do once the exports of a rollback are staged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rollback {
-    /// The token of its lock.
+    /// The token of the rollback's lock.
     pub(crate) token: u64,
     /// The groups to stop, each with the epoch before which it ends.
     pub(crate) ended: BTreeMap<GroupId, GroupEpoch>,

@@ -1,7 +1,8 @@
 //! The seats of the groups that were begun by hand. Pure and deterministic.
 //!
-//! Each initial member has one *seat*, which the first store of its host that asks takes. A store asks before it begins
-//! the member, or else once it has joined the group. A group that was recorded in any other way has no free seat.
+//! Each initial member has one *seat*, which goes to the first store of the member's host that asks for it. A store
+//! asks before it begins the member, or else once it has joined the group. A group that was recorded in any other way
+//! has no free seat.
 //!
 //! Invariant: no two stores hold one seat, so no initial member forgets its votes and entries with its data directory.
 
@@ -32,8 +33,8 @@ impl SeatRefusal {
     }
 }
 
-/// The seats that are taken, of each group that is still in the life that was begun by hand. The origin of such a group
-/// covers its members, so its other seats need no entry.
+/// The taken seats of each group that is still in the epoch that was begun by hand. The origin of such a group covers
+/// its members, so the free seats need no entry.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seats(BTreeMap<GroupId, Vec<Holder>>);
 
@@ -73,7 +74,7 @@ impl Seats {
         }
     }
 
-    /// Leaves the group without a free seat, because its life has ended.
+    /// Leaves the group without a free seat, because the epoch that was begun by hand has ended.
     pub(super) fn close(&mut self, group: GroupId) {
         self.0.remove(&group);
     }

@@ -24,9 +24,10 @@ const PAGE_GROUPS: usize = 8192;
 const PAGE_INTENTS: usize = 1024;
 /// The most holders of the lock and callers that wait for it.
 const LOCKS_MAX: usize = 1024;
-/// Allocation continues above every recorded ID below this one. Larger IDs, such as hashes, would exhaust the range.
+/// Allocation continues above every recorded ID below this limit. Larger IDs, such as hashes, would exhaust the range.
 pub(crate) const SEQUENTIAL_IDS_MAX: u64 = 1 << 48;
-/// The IDs per generation. A rebuilt catalog cannot know all that the lost one allocated, so it starts a new range.
+/// The IDs per generation. A rebuilt catalog cannot know all the IDs that the lost catalog allocated, so it starts a
+/// new range.
 const GENERATION_IDS: u64 = 1 << 32;
 /// The voters that a recovered group regains if the catalog never knew how many it had.
 pub(crate) const RECOVERED_VOTERS: u8 = 3;
@@ -64,8 +65,8 @@ pub(crate) enum Intent {
 }
 
 impl Intent {
-    /// Whether it is a creation whose group may have served on other stores than these. The first members serve before
-    /// the outcome is recorded, so such a group must not begin again.
+    /// Whether the intent is a creation whose group may have served on stores other than `present`. The initial members
+    /// serve before the outcome is recorded, so such a group must not begin again.
     pub(crate) fn may_have_served_without(&self, present: &BTreeMap<HostId, StoreId>) -> bool {
         let Self::CreateOn(members, stores, _) = self else { return false };
         let voters = members.iter().filter(|(_, kind)| *kind != ReplicaKind::NonVoting);
@@ -87,7 +88,7 @@ pub(crate) enum Command {
     SplitRefused(GroupId, u64),
     /// Gives up the split whose intent has this index.
     SplitAbandoned(GroupId, Index),
-    /// Takes in what a host has.
+    /// Merges a host's reports of its groups into the catalog.
     Mirror(Vec<(GroupId, GroupRecord)>),
     /// A `Vec<GroupId>`.
     Allocate(u32),
@@ -95,7 +96,7 @@ pub(crate) enum Command {
     SetPolicy(PolicyChange),
     Register(HostId, StoreId, Option<String>),
     SetHostState(HostId, HostState),
-    /// A `bool`: whether no other hosts than these were leaving, so that the host now is.
+    /// Marks the host as leaving, unless a host outside this set is leaving. A `bool`: whether the host is now leaving.
     Leave(HostId, BTreeSet<HostId>),
     /// Joins the lock's queue. An `Option<LockInfo>`: who is in the way.
     Lock(LockInfo),
@@ -105,7 +106,7 @@ pub(crate) enum Command {
     Unlock(u64, Index),
     /// Takes in the merged groups that a host knows, since a rebuild or a recovery may have lost them.
     MirrorMerged(MergedGroups),
-    /// Like `Mirror`, and has the small descendants of recovered groups regrow.
+    /// Like `Mirror`, but also makes the descendants of recovered groups regrow if they have too few voters.
     MirrorLines(Vec<(GroupId, GroupRecord)>),
     /// Begins the deletion of the group with this history, if `token` holds the lock. A `bool`: whether it has begun,
     /// now or before.
@@ -114,7 +115,7 @@ pub(crate) enum Command {
         history: u64,
         token: u64,
     },
-    /// Allocates no ID below this one.
+    /// Allocates no ID below the given ID.
     SkipIds(GroupId),
     /// Gives a store its seat in all of these groups or in none, and records the new groups. An
     /// `Option<(GroupId, SeatRefusal)>`.
@@ -138,16 +139,15 @@ pub(crate) enum Query {
     Group(GroupId),
     /// A [`GroupPage`].
     Groups(Option<GroupId>),
-    /// A `Vec<Unfinished>`, which is empty after the last.
+    /// A `Vec<Unfinished>`, which is empty after the last page.
     Intents(Option<GroupId>),
     /// A `Vec<Comparison>`, in the same order.
     Compare(Vec<(GroupId, GroupRecord)>),
-    /// A [`MergedGroups`]: those of these groups of which only the ID is kept.
+    /// A [`MergedGroups`]: the listed groups for which the catalog keeps only the ID.
     Merged(Vec<GroupId>),
     /// An `Option<Rollback>`.
     Rollback,
-    /// A `Vec<(GroupId, GroupRecord)>`: those of these groups in which no store of the host has taken a seat, but
-    /// could.
+    /// A `Vec<(GroupId, GroupRecord)>`: the listed groups in which the host's seat is still free.
     FreeSeats(HostId, Vec<GroupId>),
 }
 
@@ -159,7 +159,7 @@ pub(crate) struct Unfinished {
     pub(crate) intent: Intent,
 }
 
-/// How what a host has of a group relates to the catalog's record.
+/// How a host's report of a group relates to the catalog's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Comparison {
     /// The host's report adds nothing.
@@ -188,10 +188,10 @@ pub(crate) struct State {
     live: u64,
     operations: u64,
     retractions: u64,
-    /// A record in `groups` overrides it. Snapshots have it after the other fields.
+    /// A record in `groups` overrides an entry here. A snapshot stores this field after the fields above.
     #[serde(skip)]
     pub(super) merged: MergedGroups,
-    /// Snapshots have these two last.
+    /// A snapshot stores `seats` and the rollback last.
     #[serde(skip)]
     pub(super) seats: Seats,
     #[serde(skip)]
@@ -367,7 +367,7 @@ impl State {
             (Some(old), Intent::Split { token, timeout })
                 if matches!(old.state, Splitting | Reserved) && old.parent == new.parent =>
             {
-                // An earlier call may still split, so the refusal of this one must not free the ID.
+                // An earlier call may still split, so the refusal of this call must not free the ID.
                 let earlier = self.intents.get(&group).map(|(_, intent)| intent);
                 let is_repeated = matches!(earlier, Some(Intent::Split { token: own, .. }) if *own == token);
                 (new, Intent::Split { token: token.filter(|_| is_repeated), timeout })
@@ -381,7 +381,7 @@ impl State {
             }
             (Some(old), _) => return Some(old.clone()),
         };
-        // A child begins with its parent's members, and must regain as many.
+        // A child begins with its parent's members, and must regain as many voters as the parent.
         let parent = record.parent.and_then(|parent| self.groups.get(&parent));
         if let Some(parent) = parent.filter(|parent| parent.is_regrowing && record.state == Splitting) {
             (record.voters, record.is_regrowing) = (parent.voters, true);
@@ -417,7 +417,7 @@ impl State {
         is_possible
     }
 
-    /// Whether no other life has overtaken a group that the rollback restores or deletes.
+    /// Whether no new epoch has overtaken a group that the rollback restores or deletes.
     fn would_take(&self, rollback: &Rollback) -> bool {
         let is_overtaken = |(group, record): &(GroupId, GroupRecord)| {
             matches!(merge(self.known(*group), record), Err(Comparison::Superseded | Comparison::Clash))
@@ -461,7 +461,7 @@ impl State {
     fn mirror(&mut self, group: GroupId, report: &GroupRecord) {
         let known = self.known(group);
         let Ok(mut merged) = merge(known, report) else { return };
-        // A split may have had no intent, or one from before the first report of its parent's new epoch.
+        // A split may have had no intent, or an intent from before the first report of its parent's new epoch.
         let is_first = report.epoch == FIRST_EPOCH && !report.is_deleted() && known.is_none_or(|old| old.voters == 0);
         if let Some(parent) = merged.parent.and_then(|parent| self.groups.get(&parent))
             && is_first

@@ -49,8 +49,8 @@ pub struct GroupRecord {
     /// The group's number of voters. While a new epoch has fewer voters than the previous epoch, this field keeps the
     /// previous number.
     pub voters: u8,
-    /// `voters` is that of an earlier epoch. In a host's report: the replica is all that is left of one, or has
-    /// split off a group that has regained voters since.
+    /// Set if `voters` is the number from an earlier epoch. In a host's report, set if the replica is the only member
+    /// left of an earlier epoch, or has split off a group that has since regained voters.
     pub(crate) is_regrowing: bool,
 }
 
@@ -68,13 +68,13 @@ impl GroupRecord {
         Self { state: GroupState::Deleted, origin, ..Self::live(None, epoch, None, Vec::new()) }
     }
 
-    /// The record of a gone group whose keys have returned to an ancestor. No incarnation begins in `epoch`, so the
-    /// group stays missing, and a replica that returns is superseded.
+    /// The record of a gone group whose keys have returned to an ancestor. No replica starts in `epoch`, so the group
+    /// stays missing, and a replica that returns is superseded.
     pub(crate) fn displaced(epoch: GroupEpoch, parent: Option<GroupId>) -> Self {
         Self::live(None, epoch, parent, Vec::new())
     }
 
-    /// The record that displaces this one. A child that may never have been split off is still not missing.
+    /// The record that displaces this record. A child that may never have been split off is still not missing.
     pub(crate) fn to_displaced(&self, epoch: GroupEpoch, parent: Option<GroupId>) -> Self {
         Self { state: self.state, ..Self::displaced(epoch, parent) }
     }
@@ -97,7 +97,7 @@ impl GroupRecord {
         self.state == GroupState::Live || (self.state == GroupState::Creating && self.voters > 0)
     }
 
-    /// Whether the recorded incarnation may exist, and would serve. A split whose outcome is unknown may have happened.
+    /// Whether the recorded epoch may exist, and would serve. A split whose outcome is unknown may have happened.
     pub(crate) fn claims_keys(&self) -> bool {
         let may_exist = match self.state {
             GroupState::Live => true,
@@ -115,7 +115,7 @@ impl GroupRecord {
         History(self.origin << u16::BITS | self.epoch.0)
     }
 
-    /// The incarnation of `group` that this record describes.
+    /// The identity of `group` that this record describes.
     pub(crate) fn identity(&self, group: GroupId) -> GroupIdentity {
         GroupIdentity::new(group, self.history())
     }
@@ -237,7 +237,7 @@ pub struct LockInfo {
     /// Whether the caller holds the lock.
     pub granted: bool,
     pub(crate) token: u64,
-    /// The entry that last renewed it.
+    /// The index of the entry that last renewed the lock.
     pub(crate) renewed: Index,
 }
 

@@ -23,7 +23,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
-/// Begins a call. If it can go to the local replica as it is, `enqueue` submits it there.
+/// Begins a call. If the request can go to the local replica unchanged, `enqueue` submits it there.
 pub(super) fn start<T: Codec>(
     router: &Arc<Router>,
     (mut request, in_session): (Request, bool),

@@ -24,7 +24,7 @@ pub struct ClientError {
     pub(super) resumable: Option<Box<Resumable>>,
 }
 
-/// A command with an unknown outcome, and its number in a session that gets no further commands.
+/// A command with an unknown outcome, and its sequence number in a session that gets no further commands.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Resumable {
     pub(super) command: Bytes,
@@ -103,11 +103,11 @@ impl fmt::Display for ClientErrorKind {
 pub enum Cause {
     /// The host has no replica, running or not.
     NoReplica = 1,
-    /// Another host may do better.
+    /// Another host may be able to serve the request.
     Unavailable = 2,
     /// The attempt timed out.
     Timeout = 3,
-    /// The same host may do better later.
+    /// The same host may be able to serve the request later.
     Busy = 4,
     /// The host does not serve the replica's type.
     NotServed = 5,

@@ -79,7 +79,7 @@ pub enum Condition {
 /// A request to a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// What it asks for.
+    /// What the request asks for.
     pub action: Action,
     /// The group.
     pub group: GroupId,

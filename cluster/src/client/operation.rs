@@ -245,7 +245,7 @@ impl Operation {
 
     /// Waits in the queue. Afterwards the call holds a permit, unless it is overdue.
     async fn queue(&mut self, retries: &Arc<Retries>, is_unanswered: bool) -> Result<(), RequestError> {
-        // A number that no attempt has used would only block its session.
+        // A sequence number that no attempt has used would only block its session.
         self.lease.take_if(|_| !self.may_have_applied);
         let rank = if self.lease.is_some() { Rank::Blocking } else { Rank::Ordinary };
         let Times { began, attempts_end, deadline } = self.times;
@@ -335,7 +335,7 @@ impl Operation {
             let local = self.request.condition.map_or(Ok(None), |c| c.local_target(&self.path, self.request.group))?;
             let found = if local.is_some() { Ok(local) } else { self.path.target(now, timeout).await };
             let target = match found {
-                // A shared search may have begun before the group existed. The next one begins after this request.
+                // A shared search may have begun before the group existed. The next search begins after this request.
                 Err(failure) if failure.cause == Cause::UnknownGroup && !has_searched => {
                     has_searched = true;
                     None
@@ -445,7 +445,7 @@ fn settled_without_session(outcomes: &Outcomes) -> usize {
     outcomes.iter().rposition(is_final).map_or(0, |last| last + 1)
 }
 
-/// Whether the group has not served the request, so that its caller may look for another.
+/// Whether the group has not served the request, so that its caller may look for another group.
 fn is_unanswered(cause: Cause) -> bool {
     matches!(cause.kind(true), ClientErrorKind::Timeout | ClientErrorKind::UnknownGroup)
 }

@@ -42,7 +42,7 @@ const OVERDUE_STEPS_MAX: u64 = 6;
 /// The queue counts as moving for this long after an answer.
 const MOVING: Duration = Duration::from_secs(1);
 
-/// The calls that wait for the same thing. The default is the budget that a client's queues share.
+/// The calls that wait for the same thing. The `Default` value is the budget that a client's queues share.
 #[derive(Default)]
 pub struct Retries {
     role: Role,

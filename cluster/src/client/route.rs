@@ -22,7 +22,7 @@ pub(super) type SharedRoute = Arc<Mutex<Route>>;
 
 #[derive(Default)]
 pub(super) struct Route {
-    /// The highest epoch in any reply, or of the local replica, since the last of `losses`.
+    /// The highest epoch in any reply, or of the local replica, since the last event that `losses` counts.
     epoch: GroupEpoch,
     losses: Losses,
     target: Option<HostId>,
@@ -61,7 +61,7 @@ impl Kind {
     }
 }
 
-/// The calls of a kind that has had to retry.
+/// The state of one kind of call, once a call of that kind has had to retry.
 struct Trouble {
     kind: Kind,
     retries: Arc<Retries>,
@@ -126,8 +126,8 @@ impl Route {
     }
 
     /// Forgets the epoch if a store or catalog was lost since the last call. A search with the old epoch would make the
-    /// hosts of a new incarnation of the group refuse all their clients. Forgetting is safe: the recovery or rebuild
-    /// has asked every host, and so has found the superseded replicas.
+    /// hosts of a new group with the same ID refuse all their clients. Forgetting is safe: the recovery or rebuild has
+    /// asked every host, and so has found the superseded replicas.
     pub(super) fn note_losses(&mut self, losses: Losses) {
         if std::mem::replace(&mut self.losses, losses) != losses {
             self.epoch = GroupEpoch::default();
@@ -153,7 +153,7 @@ impl Route {
         self.succeeded(host, None, history, Time::ZERO);
     }
 
-    /// Records a reply of `host`. Later requests go to the leader that it names.
+    /// Records a reply of `host`. Later requests go to the leader that the reply names.
     pub(super) fn succeeded(&mut self, host: HostId, leader: Option<HostId>, history: History, now: Time) {
         if history.epoch() >= self.epoch {
             self.epoch = history.epoch();

@@ -41,7 +41,7 @@ impl RouteCache {
         self.0.iter().flat_map(|stripe| Vec::from_iter(stripe.lock().routes.keys().copied())).collect()
     }
 
-    /// Gets or creates a route. `is_deleted` says which others may be dropped before the cache is full.
+    /// Gets or creates a route. `is_deleted` says which of the cached routes may be dropped before the cache is full.
     pub(super) fn get_or_add(&self, group: GroupId, is_deleted: impl Fn(GroupId, &SharedRoute) -> bool) -> SharedRoute {
         let Stripe { routes, sweep_at } = &mut *self.stripe(group);
         if routes.len() >= *sweep_at && !routes.contains_key(&group) {

@@ -72,7 +72,7 @@ impl Router {
 
     /// Gets or creates a route.
     pub(super) fn route(&self, group: GroupId) -> SharedRoute {
-        // The route of a later incarnation keeps its clients away from superseded replicas.
+        // The route of a later epoch keeps its clients away from superseded replicas.
         self.routes.get_or_add(group, |group, route| {
             let deleted = self.rpc.local().and_then(|host| host.factories.deleted(group));
             deleted.is_some_and(|deleted| deleted.history().epoch() >= route.lock().epoch())
@@ -275,7 +275,7 @@ impl Path {
         if blames_host {
             route.failed(target, now);
         } else if reply.history != History::default() {
-            // Other hosts may reach a leader that this one does not.
+            // Other hosts may reach a leader that this host cannot reach.
             let leader =
                 reply.leader.filter(|host| route.target() == Some(*host) || !self.router.rpc.is_unreachable(*host));
             route.succeeded(target, leader, reply.history, now);
@@ -311,7 +311,8 @@ impl Path {
     }
 
     async fn search(&self, timeout: Duration) -> Result<(), Failure> {
-        // An imported replica here supersedes the others, which may not have heard of it yet.
+        // An imported replica here supersedes the replicas of earlier epochs, which may not have heard of the import
+        // yet.
         let local = self.rpc().local().and_then(|host| super::epochs::superseding(host, self.group));
         self.route_after_losses().learn_epoch(local.unwrap_or_default());
         let found = self.choose_host(timeout).await;

@@ -35,8 +35,8 @@ struct Declared {
 pub(super) struct Needs {
     group: GroupId,
     versions: Vec<(String, u32)>,
-    /// The factory that adopts the group here, unless the request is finalized by it. An older build may run that group
-    /// by hand, or by another factory.
+    /// The factory that adopts the group on this host, unless that factory has finalized the versions that the request
+    /// needs. An older build may run the group by hand, or by a different factory.
     adopter: Option<String>,
     /// A declared version is not finalized. Its factory may adopt a group that an older build runs by hand.
     is_declared: bool,
@@ -63,7 +63,8 @@ impl CommandVersions {
         (self.declared.get()?.read().get(factory)?.of_command)(command)
     }
 
-    /// What `request` needs, unless all of that is known to be finalized. An external client has no `factories`.
+    /// The versions that `request` needs, unless all of them are known to be finalized. An external client has no
+    /// `factories`.
     pub(super) fn unconfirmed(&self, factories: Option<&Factories>, request: &Request) -> Option<Needs> {
         if request.action != Action::Propose {
             return None;

@@ -159,7 +159,7 @@ fn note_unspread(layout: &Layout, plan: &Plan, waiting: &mut Vec<ControllerWait>
     waiting.extend(groups.map(|(count, groups)| ControllerWait::Spread { count, groups }));
 }
 
-/// The number of groups and the first of them, if there are any.
+/// The number of groups and the first few group IDs, if there are any.
 pub(super) fn named(mut groups: Vec<GroupId>) -> Option<(usize, Vec<GroupId>)> {
     groups.dedup();
     let count = groups.len();

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long each failed or stuck replica has been so.
+/// How long each failed or stuck replica has been failed or stuck.
 pub(super) type Failures = BTreeMap<(GroupId, HostId), Duration>;
 
 /// The members that run, but whose state machine hangs, or whose host is unfit or out of space.
@@ -35,7 +35,8 @@ pub(super) fn stuck(layout: &Layout, differences: &BTreeMap<GroupId, Vec<Differe
     stuck
 }
 
-/// Evicts the replicas whose delay is over, so that they move to another host. Returns the failed ones among them.
+/// Evicts the replicas whose delay is over, so that they move to another host. Returns the failed replicas among the
+/// evicted replicas.
 pub(super) fn give_up(
     layout: &mut Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,

@@ -16,7 +16,7 @@ use std::time::Duration;
 const CRASHES: usize = 3;
 const CRASH_WINDOW_MIN: Duration = Duration::from_secs(30);
 
-/// A host's store, and the number of its start.
+/// A host's store, and the host's incarnation.
 pub(super) type Incarnation = (StoreId, u64);
 
 /// How long each host that does not answer has been down, with what remains of its earlier absences. `Duration::MAX` if
@@ -149,7 +149,7 @@ impl History {
         self.failed_since.get(&(group, host)).map_or(Duration::ZERO, |since| self.now.saturating_sub(*since))
     }
 
-    /// Returns how long each of the failed or stuck replicas has been so.
+    /// Returns how long each of the failed or stuck replicas has been failed or stuck.
     pub(super) fn note_failures(
         &mut self,
         failed: impl Iterator<Item = (GroupId, HostId)>,

@@ -33,7 +33,7 @@ impl Interrupted {
         Self { node, pool, since: BTreeMap::new(), task: Arc::default() }
     }
 
-    /// Takes over one decommission that is overdue if it `may_act`, and returns the waits for the others.
+    /// Takes over one overdue decommission if `may_act` is set. Returns the waits for the remaining decommissions.
     pub(super) async fn review(
         &mut self,
         summary: &Summary,
@@ -58,7 +58,8 @@ impl Interrupted {
         let (time, mut waiting) = (now(self.node.host()), Vec::new());
         for (host, state) in unfinished {
             let idle = time.saturating_sub(*self.since.entry(host).or_insert(time));
-            // A host cannot decommission itself. The catalog moves off it, and the controller with it.
+            // A host cannot decommission itself. The catalog moves off the host, and the controller moves with the
+            // catalog.
             let is_possible = may_act && (state == HostState::Active || host != self.node.rpc().id());
             if decide::is_overdue(&summary.policy, idle) && is_possible && Arc::strong_count(&self.task) == 1 {
                 self.since.remove(&host);

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 struct Shared {
-    /// `None` once it has ended.
+    /// `None` once the future has ended.
     future: Mutex<Option<Pin<Box<dyn Future<Output = ()> + Send>>>>,
     is_queued: AtomicBool,
     has_ended: AtomicBool,

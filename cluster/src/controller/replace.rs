@@ -16,7 +16,7 @@ use std::time::Duration;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const REACH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Asks a host to accept the machine at `address`, or else the one that claims the ID by gossip.
+/// Asks a host to accept the machine at `address`, or else the machine that claims the ID by gossip.
 #[derive(Clone, Serialize, Deserialize)]
 struct Admit {
     host: HostId,

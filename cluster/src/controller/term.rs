@@ -49,9 +49,10 @@ pub(super) struct Controller {
     /// The wait that the last survey's duration calls for while there is work.
     busy_interval: Duration,
     history: History,
-    /// The hosts that answered the last survey only through others. They fail every probe, but are not down.
+    /// The hosts that answered the last survey only through other hosts. These hosts fail every probe, but are not
+    /// down.
     cut_off: BTreeSet<HostId>,
-    /// As of the last probe.
+    /// The hosts that have left or are leaving, as of the last probe.
     departures: Departures,
     interrupted: Interrupted,
     /// The waits for interrupted decommissions, as of the last probe.

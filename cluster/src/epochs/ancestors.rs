@@ -24,13 +24,13 @@ impl Method for KeepAncestors {
     type Reply = Result<(), ClusterError>;
 }
 
-/// The ancestors of a restored group that do not exist. A range needs none of their IDs.
+/// The ancestors of a restored group that do not exist. A range does not need its ancestors' IDs to stay in use.
 pub(crate) fn absent(census: &Census, group: GroupId, links: &Links) -> Vec<GroupId> {
     let ancestors = links.line(group).map(|(_, (parent, _), _)| parent);
     ancestors.filter(|ancestor| !links.prior_splits.is_empty() && !census.exists(*ancestor)).collect()
 }
 
-/// Loads the recorded IDs, and serves the calls that add some.
+/// Loads the recorded IDs, and serves the calls that add IDs.
 pub(crate) fn start(node: &Node, file: PeerFile) -> io::Result<()> {
     node.host().registry.ancestors.add_restored(&List::ANCESTORS.read(&file)? | &List::UNRESTORED.read(&file)?);
     let file = Arc::new(Mutex::new(file));

@@ -1,4 +1,4 @@
-//! What the hosts and the catalog have of each group: its incarnations, its splits and the epochs that it has used.
+//! What the hosts and the catalog have of each group: its histories, its splits and the epochs that it has used.
 
 use super::REQUEST_TIMEOUT;
 use crate::catalog::{Catalog, Contents, GroupRecord, GroupState};
@@ -18,17 +18,18 @@ pub(crate) struct Census {
     pub(crate) catalog: Option<Contents>,
     /// The hosts that have answered.
     pub(crate) offers: BTreeMap<HostId, Report>,
-    /// The hosts that have not.
+    /// The hosts that have not answered.
     pub(crate) unreachable: BTreeSet<HostId>,
     pub(crate) timeline: TimelineId,
     traces: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
-    /// The last epoch that a recovery has chosen for each group, also as the child of another.
+    /// The last epoch that a recovery has chosen for each group, including the epochs chosen for the group as a child
+    /// of a recovered parent.
     ordered: BTreeMap<GroupId, GroupEpoch>,
     /// This host's factories whose groups merge.
     merging: Vec<String>,
 }
 
-/// A replica with the state of an incarnation that nothing has ended.
+/// A replica with the state of a group epoch that nothing has ended.
 #[derive(Clone, Copy)]
 pub(crate) struct Holder<'a> {
     pub(crate) host: HostId,
@@ -99,7 +100,7 @@ impl Census {
         }
     }
 
-    /// Becomes what it would be after the deletion of a group.
+    /// Updates the census as if the group had been deleted.
     pub(crate) fn assume_deleted(&mut self, group: GroupId) {
         self.traces.get_mut(&group).into_iter().flatten().for_each(|(_, trace)| trace.assume_deleted());
         if let Some(record) = self.catalog.as_mut().and_then(|catalog| catalog.groups.get_mut(&group)) {
@@ -129,12 +130,12 @@ impl Census {
         self.traces(group).filter_map(|(host, trace)| Some(Holder { host, replica: trace.replica.as_ref()?, trace }))
     }
 
-    /// The hosts that have state of any incarnation of the group.
+    /// The hosts that have state of any epoch of the group.
     pub(crate) fn hosts_with_state(&self, group: GroupId) -> BTreeSet<HostId> {
         self.replicas(group).filter(|holder| has_state(holder.replica)).map(|holder| holder.host).collect()
     }
 
-    /// The group's replicas with state, in its latest epoch that has any.
+    /// The group's replicas with state, in its latest epoch that has such replicas.
     pub(crate) fn holders(&self, group: GroupId) -> Vec<Holder<'_>> {
         let all = self.replicas(group);
         let mut holders = Vec::from_iter(all.filter(|holder| has_state(holder.replica) && !self.is_deleted(*holder)));
@@ -143,7 +144,7 @@ impl Census {
         holders
     }
 
-    /// Whether the group exists, but no replica of its present incarnation runs with its state.
+    /// Whether the group exists, but no replica of its present epoch runs with its state.
     pub(crate) fn is_silent(&self, group: GroupId) -> bool {
         self.exists(group) && !self.current_holders(group).iter().any(|holder| holder.trace.is_loaded)
     }
@@ -154,14 +155,14 @@ impl Census {
         described.max_by_key(|keys| keys.generation)
     }
 
-    /// The version of that descriptor.
+    /// The version of the latest descriptor that a holder has.
     pub(crate) fn version(&self, group: GroupId) -> Option<RangeVersion> {
         let epoch = self.holders(group).first()?.replica.epoch;
         Some(RangeVersion { epoch, generation: self.descriptor(group)?.generation })
     }
 
-    /// The holders that can speak for the group: none if the catalog records an incarnation that has replaced the
-    /// holders' incarnation.
+    /// The holders that can speak for the group. There are none if the catalog records an identity that has replaced
+    /// the holders' identity.
     pub(crate) fn current_holders(&self, group: GroupId) -> Vec<Holder<'_>> {
         let (mut holders, recorded) = (self.holders(group), self.record(group).map(|record| record.identity(group)));
         let relation = |holder: &Holder<'_>| recorded.map(|recorded| holder.replica.identity().relation_to(recorded));
@@ -169,20 +170,20 @@ impl Census {
         holders
     }
 
-    /// The replicas of this incarnation that know their members.
+    /// The replicas of the group epoch in `life` that know their members.
     pub(crate) fn fellows(&self, life: GroupIdentity) -> impl Iterator<Item = Holder<'_>> {
         let members = self.replicas(life.group).filter(|holder| !holder.replica.is_blank());
         members.filter(move |holder| holder.replica.identity().relation_to(life) == Relation::Same)
     }
 
-    /// Whether the catalog records the deletion of the replica's incarnation.
+    /// Whether the catalog records the deletion of the replica's epoch.
     fn is_deleted(&self, Holder { replica, .. }: Holder<'_>) -> bool {
         let record = self.record(replica.group).filter(|record| record.is_deleted());
         record.is_some_and(|record| replica.identity().ends_with(record.identity(replica.group)))
     }
 
     /// Whether the group has a holder, is being split off, or may be on a host that has not answered. A recorded child
-    /// that no host has reported may be on any.
+    /// that no host has reported may be on any host.
     pub(crate) fn exists(&self, group: GroupId) -> bool {
         let record = self.record(group).filter(|record| !record.is_deleted() && !record.is_displaced());
         let is_unreported = |record: &GroupRecord| record.parent.is_some() && record.hosts.is_empty();
@@ -211,7 +212,8 @@ impl Census {
         traces.flat_map(move |trace| trace.children().filter(is_unborn).chain(trace.seeding.iter().copied()))
     }
 
-    /// The last epoch that a recovery has chosen for the group, even if it was interrupted before that began.
+    /// The last epoch that a recovery has chosen for the group, even if the recovery was interrupted before the epoch
+    /// began.
     pub(crate) fn ordered_epoch(&self, group: GroupId) -> Option<GroupEpoch> {
         self.ordered.get(&group).copied()
     }

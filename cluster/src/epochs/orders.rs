@@ -16,14 +16,14 @@ pub(crate) const POLL: Duration = Duration::from_millis(10);
 pub(crate) async fn accept(node: &Arc<Node>, orders: Vec<EpochOrder>, deadline: Time) -> Result<Vec<EpochOrder>> {
     let host = Arc::clone(node.host());
     let orders = on_pool(node, move |_| host.stores.recoveries.accept(orders)).await?;
-    // A restart may have started one again since it was inspected.
+    // A restart may have started a replica again since the replica was inspected.
     let has_members = |group| node.host().hosted_replica(group).is_some_and(|own| !own.membership.hosts.is_empty());
     let superseded = orders.iter().filter(|order| has_members(order.group)).map(|order| (order.group, order.epoch));
     stop_earlier(node, superseded.collect(), deadline).await?;
     Ok(orders)
 }
 
-/// Stops the replicas that are in an earlier epoch than the given one, and waits until their logs are durable.
+/// Stops the replicas that are in an earlier epoch than the given epoch, and waits until their logs are durable.
 pub(crate) async fn stop_earlier(node: &Arc<Node>, groups: Vec<(GroupId, GroupEpoch)>, deadline: Time) -> Result<()> {
     let earlier = |(group, epoch): (GroupId, GroupEpoch)| node.host().group(group).filter(|r| r.epoch() < epoch);
     let replicas: Vec<_> = groups.into_iter().filter_map(earlier).collect();

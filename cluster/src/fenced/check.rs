@@ -1,7 +1,7 @@
 //! The call in which a host asks a peer about its fences.
 //!
-//! Invariant: a replica that is stopped or replays its log has an old membership, so the absence of a member from it
-//! proves nothing. A fence ends with the member's recorded removal, a later epoch, or the group's deletion.
+//! Invariant: a replica that is stopped or replays its log has an old membership, so the absence of a member from that
+//! membership proves nothing. A fence ends with the member's recorded removal, a later epoch, or the group's deletion.
 
 use crate::Node;
 use crate::rpc::{Method, Rpc};
@@ -29,7 +29,7 @@ impl Fence {
     }
 }
 
-/// Asks which members on the calling host are fenced, and what has become of the `known` ones.
+/// Asks which members on the calling host are fenced, and what has become of the `known` fences.
 #[derive(Serialize, Deserialize)]
 pub(super) struct CheckFences {
     /// The groups to examine besides those of `known`, or `None` for all.
@@ -49,16 +49,16 @@ pub(super) struct Answer {
     pub(super) fenced: BTreeSet<Fence>,
     /// The known fences whose member is removed, or whose group has a later epoch or is deleted.
     pub(super) ended: BTreeSet<Fence>,
-    /// The known fences that its replicas can neither confirm nor deny.
+    /// The known fences that the peer's replicas can neither confirm nor deny.
     pub(super) undecided: BTreeSet<Fence>,
     /// The groups whose replica may show a fence later, because it is stopped or has no leader.
     pub(super) pending: BTreeSet<GroupId>,
-    /// The peer has started none of its replicas, or a stopped one shows a fence that may have ended.
+    /// The peer has started none of its replicas, or a stopped replica shows a fence that may have ended.
     is_unsure: bool,
 }
 
 impl Answer {
-    /// Whether it tells the host if it is fenced.
+    /// Whether the answer settles whether the calling host is fenced.
     pub(super) fn is_conclusive(&self) -> bool {
         !self.fenced.is_empty() || !self.is_unsure
     }
@@ -79,7 +79,7 @@ impl Answer {
     fn judge(&mut self, fence: Fence, hosted: &HostedReplica) {
         let (members, is_running) = (&hosted.membership, hosted.state == HostedState::Running);
         let verdicts = match hosted.identity().relation_to(fence.life()) {
-            // Without a leader, it may be a restored replica that the cluster will refuse.
+            // Without a leader, the replica may be a restored replica that the cluster will refuse.
             Relation::Supersedes if hosted.leader.is_some() => &mut self.ended,
             Relation::Same if members.removed.contains(&fence.replica) => &mut self.ended,
             Relation::Same if !is_running || !members.contains(fence.replica) => &mut self.undecided,

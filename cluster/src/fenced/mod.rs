@@ -1,4 +1,5 @@
-//! Tells a host that its peers have fenced its replicas. They ignore such a replica, so it cannot find out by itself.
+//! Tells a host that its peers have fenced its replicas. The peers ignore such a replica, so it cannot find out by
+//! itself.
 //!
 //! A host asks each peer about all groups after either has started. It then keeps asking about the fences that it
 //! knows, and about the groups that the peer could not judge. This needs no catalog.

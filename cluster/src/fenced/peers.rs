@@ -20,7 +20,7 @@ pub(super) struct Peers {
 #[derive(Default)]
 struct Peer {
     fences: BTreeSet<Fence>,
-    /// The incarnation in which it has found no fence among all its groups, apart from the pending ones.
+    /// The peer's incarnation in which the peer found no fence in any of its groups, apart from the pending groups.
     cleared_in: Option<u64>,
     pending: BTreeSet<GroupId>,
 }

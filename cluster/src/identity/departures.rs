@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 pub(crate) struct Departures {
     retired: BTreeSet<HostId>,
     lost: BTreeSet<HostId>,
-    /// The banned stores of the lost hosts that this one has never met.
+    /// The banned stores of the lost hosts that this host has never met.
     unmet: Vec<(HostId, StoreId)>,
     leaving: BTreeSet<HostId>,
 }
@@ -24,7 +24,8 @@ impl Departures {
         Self { retired, lost: host.banned_hosts(), unmet, leaving: BTreeSet::new() }
     }
 
-    /// Adds the stores that the catalog records. A lost host that this one has never met may be back with a new store.
+    /// Adds the stores that the catalog records. A lost host that the local host has never met may be back with a new
+    /// store.
     pub(crate) fn add_stores(&mut self, store_of: impl Fn(HostId) -> Option<StoreId>) {
         for (host, _) in &self.unmet {
             let is_new =
@@ -47,17 +48,17 @@ impl Departures {
         self.retired.contains(&host)
     }
 
-    /// Whether a recovery has declared it lost.
+    /// Whether a recovery has declared `host` lost.
     pub(crate) fn is_lost(&self, host: HostId) -> bool {
         self.lost.contains(&host)
     }
 
-    /// Whether an operator has said that it will not return.
+    /// Whether an operator has said that `host` will not return.
     pub(crate) fn has_left(&self, host: HostId) -> bool {
         self.is_retired(host) || self.is_lost(host)
     }
 
-    /// Whether it has neither left nor begun to.
+    /// Whether `host` has neither left nor begun to leave.
     pub(crate) fn stays(&self, host: HostId) -> bool {
         !self.has_left(host) && !self.leaving.contains(&host)
     }

@@ -1,7 +1,7 @@
 //! The `cluster` file, which names the cluster and its catalog.
 //!
-//! A record is *proposed* while an initialization builds its catalog, and *established* once that is complete. Only an
-//! established one is used.
+//! A record is *proposed* while an initialization builds its catalog, and *established* once the catalog is complete.
+//! Only an established record is used.
 
 use crate::ClusterError;
 use longboat_engine::state::peers::timeline::CatalogId;
@@ -15,7 +15,7 @@ const MAGIC: &[u8; 8] = b"LBCLUST1";
 const FILE_BYTES_MAX: u64 = 4096;
 /// The epochs that an online restore leaves to each earlier generation.
 const EPOCHS_PER_GENERATION: u64 = 1000;
-/// The limit for all of them together. The result fits in a signed 16-bit number.
+/// The most epochs that are left to all earlier generations together. The result fits in a signed 16-bit number.
 const EARLIER_EPOCHS_MAX: u64 = 30_000;
 
 /// The random ID that a cluster gets when it is initialized. Rebuilds keep it.
@@ -69,17 +69,18 @@ impl ClusterRecord {
         CatalogId { cluster: self.cluster.0, generation: self.generation, group: self.group }
     }
 
-    /// The last epoch that a group is assumed to have used under earlier catalogs, on hosts that this one may not know.
+    /// The last epoch that a group is assumed to have used under earlier catalogs, on hosts that this host may not
+    /// know.
     pub(crate) fn last_earlier_epoch(self) -> GroupEpoch {
         GroupEpoch(self.generation.saturating_sub(1).saturating_mul(EPOCHS_PER_GENERATION).min(EARLIER_EPOCHS_MAX))
     }
 
-    /// Fails, and stops the host, if this catalog of `peer` was built without it.
+    /// Fails, and stops `host`, if the catalog that `peer` reports was built without `host`.
     pub(crate) fn check_includes(self, host: &HostShared, peer: HostId) -> Result<(), ClusterError> {
         if host.hear_of_catalog(peer, self.id()) { Err(ClusterError::Unreachable(host.config.host)) } else { Ok(()) }
     }
 
-    /// Whether the two are different catalogs of one cluster.
+    /// Whether `self` and `other` are different catalogs of one cluster.
     pub(crate) fn is_rival_of(self, other: Self) -> bool {
         self.cluster == other.cluster && self.group != other.group
     }
@@ -117,7 +118,7 @@ impl Stored {
         self.records().map(|record| record.generation).max().unwrap_or(0)
     }
 
-    /// Keeps the host on its timeline. Returns false if it is leaving the one that these records are from.
+    /// Keeps the host on its timeline. Returns false if the host is leaving the timeline that these records are from.
     pub(crate) fn bind(self, host: &HostShared) -> bool {
         self.records().all(|record| host.stores.timeline.bind(record.cluster.0))
     }

@@ -1,10 +1,10 @@
-//! Which recorded groups may own the keys of one that is restored or recovered, by their lineage. Makes no calls.
+//! Decides by lineage which recorded groups may own the keys of a restored or recovered group. Makes no calls.
 //!
-//! A group *claims* its keys while the catalog would let its recorded incarnation serve, whether or not a host has it:
-//! a lost data directory may return. Restores and recoveries keep this invariant: no two claims share a key. They
-//! displace the descendants that are gone (no reachable host has their state) and whose keys they take back, and
-//! compare a group with each of its ancestors in turn:
-//! - If a host has the ancestor's present incarnation, its lineage decides.
+//! A group *claims* its keys while the catalog would let its recorded epoch serve, whether or not a host has it: a lost
+//! data directory may return. Restores and recoveries keep this invariant: no two claims share a key. They displace the
+//! descendants that are gone (no reachable host has their state) and whose keys they take back, and compare a group
+//! with each of its ancestors in turn:
+//! - If a host has the ancestor's present epoch, its lineage decides.
 //! - Otherwise [`Claims::rival`] does.
 
 use crate::catalog::{GroupRecord, GroupState};
@@ -12,7 +12,8 @@ use longboat_engine::config::FIRST_EPOCH;
 use longboat_raft::{GroupEpoch, GroupId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// For each group, the children through which one of some groups descends from it, each with such a descendant.
+/// For each ancestor of a set of groups, the children that lead to a group in the set. Each child is paired with one
+/// such descendant.
 #[derive(Default)]
 pub(crate) struct Branches(BTreeMap<GroupId, BTreeMap<GroupId, GroupId>>);
 
@@ -43,7 +44,8 @@ impl Branches {
         self.0.get(&parent).into_iter().flatten().map(|(child, descendant)| (*child, *descendant))
     }
 
-    /// A descendant of another child of `parent`, unless that sibling `is_of_same_life` of it as `child`.
+    /// A descendant of a sibling of `child`. A sibling is skipped if `is_of_same_life` says that one epoch of `parent`
+    /// split off both children.
     pub(crate) fn beside(
         &self,
         parent: GroupId,
@@ -58,12 +60,12 @@ impl Branches {
 /// The claims in a catalog.
 #[derive(Default)]
 pub(crate) struct Claims {
-    /// The epochs of the groups that have one.
+    /// The epochs of the groups that have a claim.
     epochs: BTreeMap<GroupId, GroupEpoch>,
-    /// The groups that have had more than one incarnation, with or without a claim.
+    /// The groups that have had more than one epoch, with or without a claim.
     renewed: BTreeSet<GroupId>,
     all: Branches,
-    /// Without those of the children that may never have been split off.
+    /// The branches of the claims, without the children that may never have been split off.
     certain: Branches,
 }
 
@@ -83,9 +85,9 @@ impl Claims {
         &self.all
     }
 
-    /// A group that may claim keys which `parent` has given to `child`, if no host has the present incarnation of
-    /// `parent`. The rival is `parent` itself, unless it is in the epoch `with_split`, or a group below a sibling from
-    /// another incarnation.
+    /// A group that may claim keys which `parent` has given to `child`, if no host has the present epoch of `parent`.
+    /// The rival is `parent` itself, unless it is in the epoch `with_split`, or a group below a sibling from another
+    /// epoch of `parent`.
     pub(crate) fn rival(
         &self,
         parent: GroupId,
@@ -100,8 +102,7 @@ impl Claims {
         self.nearest(parent, child, with_split, is_of_same_life)
     }
 
-    /// Like [`Self::rival`], without assuming that the catalog has seen the incarnation of `parent` which split off
-    /// `child`.
+    /// Like [`Self::rival`], without assuming that the catalog has seen the epoch of `parent` which split off `child`.
     pub(crate) fn nearest(
         &self,
         parent: GroupId,

@@ -1,10 +1,10 @@
-//! Deletes a range only if it still has the keys that its caller saw. A small one can take over its neighbour at any
+//! Deletes a range only if it still has the keys that its caller saw. A small range can take over its neighbour at any
 //! time.
 //!
 //! The deletion holds the catalog's lock as a backup does, while it reads the range, and the catalog takes its intent
-//! only under that lock. The driver of a merge holds it as an operation, and goes on only if it has kept it until its
-//! target was reserved, and no deletion of either range is recorded. So one of the two sees the other, however slow
-//! either is.
+//! only under that lock. The driver of a merge holds the lock as an operation. The driver continues only if it kept the
+//! lock until its target was reserved, and no deletion of either range is recorded. So either the deletion sees the
+//! merge or the merge sees the deletion, however slow either is.
 
 use super::{KeySpace, RangeView, Ranges, view};
 use crate::catalog::state::{Query, Unfinished};
@@ -66,7 +66,7 @@ impl TryFrom<String> for RangeVersion {
     }
 }
 
-/// Reads a range linearizably at the host's replica, if that is in `epoch` or a later one.
+/// Reads a range linearizably at the host's replica, if the replica is in `epoch` or a later epoch.
 #[derive(Serialize, Deserialize)]
 struct ReadRange {
     group: GroupId,
@@ -176,7 +176,7 @@ async fn delete(
     Ok(())
 }
 
-/// The incarnation whose deletion a caller has begun. The deletion of a merged range does not count as a repeat, since
+/// The group epoch whose deletion a caller has begun. The deletion of a merged range does not count as a repeat, since
 /// the range's rows still exist.
 async fn begun(catalog: &Catalog, group: GroupId, timeout: Duration) -> Result<Option<GroupIdentity>, ClusterError> {
     let from_group = Query::Intents(group.0.checked_sub(1).map(GroupId));
@@ -184,7 +184,7 @@ async fn begun(catalog: &Catalog, group: GroupId, timeout: Duration) -> Result<O
     Ok(first.filter(|it| it.group == group && it.intent == Intent::Delete).map(|it| it.record.identity(group)))
 }
 
-/// Returns the range's incarnation, if it has the `expected` version.
+/// Returns the range's identity, if it has the `expected` version.
 async fn check(
     catalog: &Catalog,
     group: GroupId,
@@ -207,7 +207,7 @@ async fn check(
     }
 }
 
-/// Asks all hosts until a replica has read the range, or the catalog says that this incarnation of the range has ended.
+/// Asks all hosts until a replica has read the range, or the catalog says that this epoch of the range has ended.
 async fn read(catalog: &Catalog, request: ReadRange, deadline: Time) -> Result<Reading, ClusterError> {
     let (node, rpc, mut turn) = (&catalog.node, catalog.node.rpc(), BRIEF_TIMEOUT);
     while rpc.now() < deadline {

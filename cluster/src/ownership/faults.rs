@@ -53,7 +53,7 @@ pub fn ownership_faults<'a>(ranges: impl IntoIterator<Item = (GroupId, &'a Range
     faults
 }
 
-/// The spans without an owner. A key space that has only retired ranges is one.
+/// The spans without an owner. A key space that has only retired ranges counts as one gap.
 pub(crate) fn gaps<'a>(ranges: impl Iterator<Item = (GroupId, &'a RangeDescriptor)> + Clone) -> Vec<OwnershipFault> {
     let mut gaps = ownership_faults(ranges.clone());
     gaps.retain(|fault| fault.owners.is_empty());

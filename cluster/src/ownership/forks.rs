@@ -1,9 +1,9 @@
 //! Decides from the states of two groups whether they descend from one history of a common ancestor. Makes no calls.
 //!
-//! The later of two splits cannot take the keys of the earlier one, and its descendants list that among their
-//! [prior splits](longboat_rsm::lineage::Lineage::prior_splits). If they do not, a restore or a recovery has *forked*
-//! the ancestor's history between the two. Splits are compared by nonce, so this needs no record of the ancestor, and a
-//! reused ID cannot mislead it.
+//! The later of two splits cannot take the keys of the earlier split. The later split's descendants list the earlier
+//! split among their [prior splits](longboat_rsm::lineage::Lineage::prior_splits). If they do not, a restore or a
+//! recovery has *forked* the ancestor's history between the two splits. Splits are compared by nonce, so this needs no
+//! record of the ancestor, and a reused ID cannot mislead it.
 
 use crate::nonce::is_of_later_life;
 use crate::survey::Links;
@@ -26,7 +26,7 @@ struct Split<'a> {
 }
 
 impl Split<'_> {
-    /// Whether one history has both splits, or `None` if the later one does not remember enough.
+    /// Whether one history has both splits, or `None` if the later split does not remember enough.
     fn agrees_with(&self, other: &Self) -> Option<bool> {
         let (earlier, later) = if self.index < other.index { (self, other) } else { (other, self) };
         let has_both = earlier.nonce == later.nonce || later.prior.contains(&earlier.nonce);
@@ -63,7 +63,8 @@ impl<'a> Forks<'a> {
         others.filter(|other| other.agrees_with(&own) == Some(false)).map(|other| other.descendant).collect()
     }
 
-    /// The restored or recovered ancestors with descendants of two histories, each with two such descendants.
+    /// The restored or recovered ancestors whose descendants come from two histories. Each ancestor is listed with two
+    /// such descendants.
     pub(crate) fn list(&self) -> impl Iterator<Item = (GroupId, [GroupId; 2])> {
         self.0.iter().filter_map(|(&(ancestor, _), splits)| {
             let mut splits = Vec::from_iter(splits.values());
@@ -76,7 +77,8 @@ impl<'a> Forks<'a> {
     }
 }
 
-/// The restored or recovered ancestors of which these groups continue two histories, each with two such groups.
+/// The restored or recovered ancestors whose descendants among these groups come from two histories. Each ancestor is
+/// listed with two such descendants.
 pub fn among<'a>(lineages: impl Iterator<Item = (GroupId, &'a Lineage)>) -> Vec<(GroupId, [GroupId; 2])> {
     let all = Vec::from_iter(lineages.map(|(group, lineage)| (group, Links::new(lineage, None))));
     let mut forks = Forks::default();
@@ -107,7 +109,8 @@ mod tests {
         Links { parent: Some((PARENT, Index(nonce.into()))), nonce, prior_splits, ..Links::default() }
     }
 
-    /// Whether the two are proven to be of one history, and whether they are proven not to be.
+    /// Whether the two lineages are proven to share one history, and whether they are proven to have different
+    /// histories.
     fn compare(one: &Links, other: &Links) -> (bool, bool) {
         let mut forks = Forks::default();
         forks.add(GroupId(2), one);

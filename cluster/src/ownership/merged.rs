@@ -1,4 +1,4 @@
-//! Deletes a group whose keys a merge has given to another, and looks such groups up.
+//! Deletes a group whose keys a merge has given to another group, and looks such groups up.
 
 use crate::Node;
 use crate::catalog::state::Query;
@@ -15,9 +15,8 @@ use std::time::Duration;
 const QUERY_GROUPS_MAX: usize = 1024;
 
 impl Node {
-    /// Deletes this incarnation of a group, and spares any later incarnation. The catalog's leader finishes the
-    /// deletion on the hosts that take longer than `timeout`. A host that is down learns of the deletion from the
-    /// catalog.
+    /// Deletes this epoch of a group, and spares any later epoch. The catalog's leader finishes the deletion on the
+    /// hosts that take longer than `timeout`. A host that is down learns of the deletion from the catalog.
     ///
     /// # Errors
     /// If the deletion may not have begun.
@@ -39,7 +38,7 @@ impl Node {
 }
 
 impl Catalog {
-    /// Adds to its listed `records` the deletions of those `ranges` of which it keeps only the ID. A host that has
+    /// Adds a deletion to `records` for each of the `ranges` for which the catalog keeps only the ID. A host that has
     /// missed such a deletion still has a replica, with old rows.
     pub(crate) async fn add_merged(
         &self,

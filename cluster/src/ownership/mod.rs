@@ -112,7 +112,7 @@ fn stopped(survey: &Survey) -> Vec<GroupId> {
     Vec::from_iter(BTreeSet::from_iter(groups.filter(|group| !listed.contains_key(group))))
 }
 
-/// The problems in a survey of ranges that later ones confirm.
+/// The problems in a survey of ranges that later surveys confirm.
 pub(crate) async fn faults(node: &Arc<Node>, first: &Survey, timeout: Duration) -> Result<Problems, ClusterError> {
     let paused = lasting(node, Ranges::of(first).paused(), timeout).await?;
     let paused = paused.into_iter().map(|(group, descriptor)| (group, descriptor.state)).collect();
@@ -221,7 +221,8 @@ impl<'a> Ranges<'a> {
         owners.map(|(_, range)| &range.space).collect()
     }
 
-    /// The ranges whose first key no range serves. A retired one is left out if a frozen or checking one has that key.
+    /// The ranges whose first key no range serves. A retired range is left out if a frozen or checking range has that
+    /// key.
     fn paused(&self) -> BTreeMap<GroupId, RangeDescriptor> {
         let ends = |is_included: fn(RangeState) -> bool| {
             let included = self.descriptors().filter(|(_, range)| is_included(range.state));

@@ -1,4 +1,4 @@
-//! The key spaces that the hosts expect. Descriptors cannot show one that has lost all its ranges.
+//! The key spaces that the hosts expect. Descriptors cannot show a key space that has lost all its ranges.
 
 use crate::Node;
 use crate::rpc::Method;
@@ -16,7 +16,7 @@ pub struct KeySpace {
     pub name: String,
     /// The factory of its ranges, and of no other groups.
     pub factory: String,
-    /// The group with which it begins. The catalog's record of that one outlives all ranges.
+    /// The key space's first group. The catalog's record of this group outlives all ranges.
     pub first: GroupId,
 }
 
@@ -83,7 +83,8 @@ impl KeySpace {
         Ok(spaces)
     }
 
-    /// Whether `factory` may be that of a key space. Its name decides, unless a host that has it says otherwise.
+    /// Whether `factory` may belong to a key space. The factory's name decides, unless a host that has the factory says
+    /// otherwise.
     pub(crate) async fn may_use(node: &Node, survey: &Survey, factory: &String, timeout: Duration) -> bool {
         if !factory.starts_with(Self::FACTORY_PREFIX) {
             return false;

@@ -27,7 +27,7 @@ pub(crate) struct Abandoned {
 /// The other voters that must hold everything.
 #[derive(Clone, Copy)]
 enum Holders {
-    /// Enough for a replica that can never take part again.
+    /// A quorum of voters, which is enough for a replica that can never take part again.
     Quorum,
     All,
 }
@@ -67,8 +67,8 @@ impl Placement {
         self.purge(member.group, Some(own)).await
     }
 
-    /// Stops and deletes a fenced replica. It runs again if it is needed: a peer that has not fenced it may depend on
-    /// it.
+    /// Stops and deletes a fenced replica. The replica runs again if it is needed, because a peer that has not fenced
+    /// the replica may depend on it.
     pub(super) async fn abandon_fenced(
         self: &Arc<Self>,
         member: Abandoned,
@@ -129,7 +129,8 @@ impl Placement {
         let leader = self.operation(self.rpc.until(deadline) * 4 / 5).confirm_unneeded(member, holders).await?;
         let is_placed_here = leader.membership.host_of(member.replica) == Some(self.id());
         let own = stopped().filter(|own| is_placed_here && own.may_share(leader.history())).ok_or_else(busy)?;
-        // This host has just heard from the others, so it has met their stores, which a survey may have preceded.
+        // This host has just heard from the other members, so it has met their stores. A survey may predate that
+        // contact.
         if_displaced.check(self.id(), &own, &leader.membership).map(|()| own)
     }
 

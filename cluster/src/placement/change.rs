@@ -37,7 +37,7 @@ pub struct ReplicaChange {
 /// What a request was derived from. A change ID alone is ambiguous, since each epoch has its own log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Basis {
-    /// The only epoch to change. By default, that of the first leader that the request finds.
+    /// The only epoch to change. By default, the epoch of the first leader that the request finds.
     pub epoch: Option<GroupEpoch>,
     /// The change ID that the first change requires.
     pub change_id: Option<Index>,
@@ -53,7 +53,7 @@ impl From<Option<Index>> for Basis {
 struct Changer {
     op: Operation,
     group: GroupId,
-    /// The only epoch that it changes, once known.
+    /// The only epoch that the request changes, once known.
     epoch: Option<GroupEpoch>,
     /// The change ID that the first change requires.
     after: Option<Index>,
@@ -79,7 +79,7 @@ impl Placement {
         self.run(timeout, move |op| Changer::new(op, group, after.into()).place(Some(Wanted::InPlaceOf(old)), to))
     }
 
-    /// Replaces the member on `host` by a new one there, if the host has lost it.
+    /// Replaces the member on `host` by a new member on the same host, if the host has lost the old member.
     pub fn repair_replica(
         self: &Arc<Self>,
         group: GroupId,
@@ -89,7 +89,8 @@ impl Placement {
         self.run(timeout, move |op| Changer::new(op, group, None.into()).place(None, host))
     }
 
-    /// Like [`Self::move_replica`], for the repair of `host` by an operator who gives up any writes that only it has.
+    /// Like [`Self::move_replica`], for the repair of `host` by an operator who gives up any writes that only `host`
+    /// has.
     pub(crate) fn rebuild_replica(
         self: &Arc<Self>,
         group: GroupId,
@@ -185,14 +186,14 @@ impl Changer {
         }
     }
 
-    /// Finds the leader, which must be in the request's epoch. A superseded one may still run beside its successor.
+    /// Finds the leader, which must be in the request's epoch. A superseded leader may still run beside its successor.
     async fn find_leader(&mut self) -> Result<(HostId, View)> {
         let (leader, view) = self.op.find_leader(self.group).await?;
         let (expected, found) = (*self.epoch.get_or_insert(view.leader.epoch), view.leader.epoch);
         if found == expected { Ok((leader, view)) } else { Err(PlacementError::EpochMismatch { expected, found }) }
     }
 
-    /// Gives the host `to` a member. Without `wanted`, that replaces the member which it has lost.
+    /// Gives the host `to` a member. Without `wanted`, the new member replaces the member that the host has lost.
     async fn place(mut self, mut wanted: Option<Wanted>, to: HostId) -> Result<ReplicaChange> {
         self.op.check_known(to)?;
         loop {
@@ -216,8 +217,8 @@ impl Changer {
         }
     }
 
-    /// The member on `host`, if its store is not recorded and only other hosts than the leader's have fenced it. Only a
-    /// host that has met the former store knows that such a member is lost.
+    /// The member on `host`, if its store is not recorded and some host has fenced it, but the leader's host has not.
+    /// Only a host that has met the former store knows that such a member is lost.
     async fn fenced_elsewhere(&self, group: &HostedReplica, host: HostId) -> Option<ReplicaId> {
         let members = &group.membership;
         let member = steps::member_on(members, host, None).filter(|id| !group.fenced.contains(id))?;
@@ -228,7 +229,7 @@ impl Changer {
         self.op.survey(self.group, None, hosts).await.is_fenced(group, member).then_some(member)
     }
 
-    /// Takes one step, and returns the result after the last.
+    /// Takes one step, and returns the result after the last step.
     async fn advance(
         &mut self,
         wanted: &mut Option<Wanted>,
@@ -309,7 +310,7 @@ impl Changer {
         Ok(None)
     }
 
-    /// Asks `host` to delete a fenced voter. The next inspection shows whether it has.
+    /// Asks `host` to delete a fenced voter. The next inspection shows whether the voter was deleted.
     async fn abandon(&mut self, group: &HostedReplica, replica: ReplicaId, host: HostId) -> Result<()> {
         self.check_quorum(group, &ConfigChange::remove(replica), None).await?;
         let member = Abandoned { group: self.group, epoch: group.epoch, replica };
@@ -331,7 +332,7 @@ impl Changer {
                 | NoFactory { .. }
                 | Quarantined(_)
         );
-        // After a swap, only the new member records that the group is to have one. A repair moves it on.
+        // After a swap, only the new member records that the group needs such a member. A repair moves the member on.
         if let Some((new, _)) = self.new.filter(|_| is_final && self.swapped.is_none()) {
             (self.after, self.old_host) = (None, None);
             if let Err(error) = self.remove(new, false).await {
@@ -411,7 +412,7 @@ impl Changer {
         Ok(())
     }
 
-    /// Has a replica deleted whose removal is confirmed. Returns whether its data may remain.
+    /// Requests the deletion of a replica whose removal is confirmed. Returns whether its data may remain.
     async fn discard(&self, group: &HostedReplica, replica: ReplicaId) -> bool {
         // The membership does not record the hosts of removed replicas.
         let hosts = self.old_host.map_or_else(|| self.op.placement.hosts(), |host| [host].into());

@@ -1,9 +1,9 @@
 //! Deletes this host's managed replicas once they are removed or their group is deleted.
 //!
-//! A replica normally learns of its removal from a member. It cannot if it was invited after its removal, or if all
-//! members that it knows moved away while its host was down or partitioned. So a replica is watched from its start, or
-//! from a message to a former member, until it is a member with a leader, and its host searches the cluster for its
-//! group meanwhile.
+//! A replica normally learns of its removal from a member. That fails if the replica was invited after its removal. It
+//! also fails if all members that the replica knows moved away while its host was down or partitioned. So the host
+//! watches a replica that has just started, or that has sent a message to a former member. During the watch, the host
+//! searches the cluster for the replica's group. The watch ends once the replica is a member with a leader.
 //!
 //! Invariants:
 //! - The intent is durable before the tombstone, and the tombstone before the storage is deleted.
@@ -57,7 +57,7 @@ pub(super) struct Deleting {
 /// The started replicas that have not been seen as members with a leader.
 #[derive(Default)]
 pub(super) struct Unsettled {
-    /// When to search for each group, and the delay before that.
+    /// When to search for each group, and the delay before that search.
     groups: BTreeMap<GroupId, (Time, Duration)>,
     is_watching: bool,
 }
@@ -158,7 +158,7 @@ impl Placement {
         })
     }
 
-    /// Acts on another host's notice, unless that passes on a deletion which may be that of another group.
+    /// Acts on another host's notice, unless the notice passes on a deletion that may belong to a twin of the group.
     pub(super) async fn delete_as_told(
         self: &Arc<Self>,
         by: HostId,
@@ -186,10 +186,11 @@ impl Placement {
         self.delete_here(notice, under, deadline).await
     }
 
-    /// Whether the deletion that `teller` records may be that of another group than this replica's, with the same
-    /// history.
+    /// Whether the deletion that `teller` records may belong to a twin: a different group with the same history as this
+    /// replica's group.
     ///
-    /// Unless its remains tell, one that is not final is still meant for the group's members: it has stopped no quorum.
+    /// Unless the remains show a twin, a deletion that is not final still applies to the group's members, because that
+    /// deletion has stopped no quorum.
     pub(super) fn may_be_of_twin(
         &self,
         replica: &HostedReplica,
@@ -208,7 +209,7 @@ impl Placement {
             || (is_same && deleted.is_final() && member_on(replica, teller).is_some_and(has_other_store))
     }
 
-    /// Whether these are the remains of another group, with the same history, than that of the replica on `store`.
+    /// Whether these remains belong to a twin of the group whose replica is on `store`.
     pub(super) fn is_of_twin(&self, replica: &HostedReplica, store: StoreId, remains: &Remains) -> bool {
         self.member_stores(replica, store).contradict(remains.bytes())
     }
@@ -218,8 +219,9 @@ impl Placement {
         replicas_with_stores(found).any(|(replica, store)| self.is_of_twin(replica, store, remains))
     }
 
-    /// The known stores of the members of the replica on `store`. The membership records none for a restored or
-    /// bootstrapped member. Only a host with a replica holds such a member to a store, and fences it if that changes.
+    /// The known stores of the members of the replica on `store`. The membership records no store for a restored or
+    /// bootstrapped member. Only a host with a replica holds such a member to a store, and fences it if the store
+    /// changes.
     pub(super) fn member_stores(&self, replica: &HostedReplica, store: StoreId) -> MemberStores {
         let held = |id: ReplicaId, member: Member| {
             if id == replica.replica {
@@ -246,7 +248,7 @@ impl Placement {
     }
 
     /// The remains of a replica that knew `known` at this progress. Without a catalog, whose cluster ID would tell the
-    /// group from a twin, they name all these stores of its members.
+    /// group from a twin, the remains name all the given stores of the group's members.
     pub(super) fn remains_of(
         &self,
         stores: impl IntoIterator<Item = MemberStores>,
@@ -263,8 +265,8 @@ impl Placement {
         Remains::new(progress, known)
     }
 
-    /// Forgets the deletions that may be of another group than one which a host still has, so that no catalog records
-    /// them.
+    /// Forgets each deletion that may belong to a twin of a group that some host still has, so that no catalog records
+    /// the deletion.
     pub(crate) async fn forget_deletions_of_twins(self: &Arc<Self>) -> Result<()> {
         let has_deletions = !self.host.factories.deletions().is_empty();
         let Some(file) = self.host.factories.catalog().filter(|_| has_deletions) else { return Ok(()) };
@@ -309,7 +311,8 @@ impl Placement {
         .await
     }
 
-    /// Whether other hosts record the deletion of this replica's group, and not just that of one with the same history.
+    /// Whether other hosts record the deletion of this replica's group, and not just the deletion of a twin with the
+    /// same history.
     async fn is_deleted_elsewhere(self: &Arc<Self>, own: &HostedReplica) -> bool {
         let found = self.operation(SEARCH_TIMEOUT).survey(own.group, None, self.hosts()).await;
         let records = found.inspections().filter_map(|(host, answer)| Some((host, answer.deleted.as_ref()?)));
@@ -508,7 +511,7 @@ fn member_on(replica: &HostedReplica, host: HostId) -> Option<ReplicaId> {
 
 /// Whether the group has no more use for the replica on `host`.
 fn is_removed(host: HostId, own: &HostedReplica, View { leader, removals_confirmed }: &View) -> bool {
-    // A recovery can lose the entry that added a replica, and the group then gives its ID to another.
+    // A recovery can lose the entry that added a replica, and the group then gives its ID to another replica.
     let is_forgotten = own.is_blank()
         && leader.epoch > own.epoch
         && leader.membership.host_of(own.replica).is_some_and(|other| other != host);

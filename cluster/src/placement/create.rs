@@ -275,7 +275,7 @@ impl NewGroup {
             return Err(PlacementError::Invalid(ClusterError::without_catalog(&op.placement.host).to_string()));
         }
         op.has_begun = true;
-        // The lowest host goes first, so that it decides between concurrent requests.
+        // The host with the lowest ID goes first, so that it decides between concurrent requests.
         let (first, rest) = missing.split_at(missing.len().min(1));
         for members in [first, rest] {
             let mut invitations = Vec::new();

@@ -1,6 +1,6 @@
 //! Deletes a group on all hosts, and repeats that in the background for the hosts that missed it.
 //!
-//! Every host with a factory records the deletion, so a concurrent move cannot carry the group to another one. The
+//! Every host with a factory records the deletion, so a concurrent move cannot carry the group to another host. The
 //! record names the hosts that may still have a replica. At first that is any host, because the memberships that an
 //! inspection finds may be stale.
 //!
@@ -8,8 +8,8 @@
 //! later change can then have been committed, and nothing more will be. This needs neither a leader nor a log entry.
 //!
 //! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have done their
-//! part. A host that none of them knows is retired. That of a merged group does not wait for unreachable hosts: no
-//! quorum of it can serve again, and the catalog has them delete their replicas when they return.
+//! part. A host that none of those hosts knows is retired. The deletion of a merged group does not wait for unreachable
+//! hosts: no quorum of it can serve again, and the catalog has them delete their replicas when they return.
 
 use super::cleanup::{are_of_twins, replicas_with_stores};
 use super::operation::{Operation, PendingPlacement, Search};
@@ -35,7 +35,7 @@ struct Deletion {
     done: BTreeSet<HostId>,
     /// The hosts that have recorded the deletion, and still wait for their replica's split or membership change.
     deferring: BTreeSet<HostId>,
-    /// The hosts that the answering ones know.
+    /// The hosts that the answering hosts know.
     known: BTreeSet<HostId>,
     last_states: BTreeMap<ReplicaId, LastState>,
     is_merged: bool,
@@ -66,8 +66,8 @@ impl Placement {
         })
     }
 
-    /// Asks a host, once, which incarnation of the group it records as deleted. The deletion of a twin of any replica
-    /// does not count.
+    /// Asks a host, once, which epoch of the group it records as deleted. The deletion of a twin of any replica does
+    /// not count.
     pub(crate) fn deleted_life(
         self: &Arc<Self>,
         host: HostId,
@@ -82,7 +82,7 @@ impl Placement {
         })
     }
 
-    /// Tells these hosts, once, that an incarnation was deleted.
+    /// Tells these hosts, once, that an epoch of a group was deleted.
     pub(crate) fn announce_deletion(
         self: &Arc<Self>,
         life: GroupIdentity,
@@ -98,11 +98,11 @@ impl Placement {
         })
     }
 
-    /// Whether a host records the deletion of `epoch` or a later one, and nothing shows that the group has come back.
+    /// Whether a host records the deletion of `epoch` or a later epoch, and nothing shows that the group has come back.
     pub(crate) async fn is_deleted(self: &Arc<Self>, group: GroupId, epoch: GroupEpoch, timeout: Duration) -> bool {
         let op = self.operation(timeout);
         let Search::NotFound { deleted: Some(deleted), .. } = op.half().search(group).await else { return false };
-        // A host that does not answer may have imported it since, which only the catalog can tell.
+        // A host that does not answer may have imported the group since, which only the catalog can tell.
         let is_confirmed = match self.node().and_then(|node| node.catalog().ok()) {
             Some(catalog) => catalog
                 .group(group, op.remaining() / 2)
@@ -229,8 +229,8 @@ fn unfinished_remains(placement: &Placement, group: GroupId, history: History) -
     Some(placement.remains(group)).filter(|remains| is_unfinished && !remains.bytes().is_empty())
 }
 
-/// The remains with which a deletion begins, so that no host records it without the members' stores. If the replicas
-/// that were found differ in those, it is meant for all of them.
+/// The remains with which a deletion begins, so that no host records the deletion without the members' stores. If the
+/// replicas that were found record different stores, the deletion applies to all those replicas.
 fn first_remains(placement: &Placement, found: &Survey, history: History) -> Remains {
     let replicas = replicas_with_stores(found).filter(|(replica, _)| replica.history() == history);
     let stores = replicas.map(|(replica, store)| placement.member_stores(replica, store));
@@ -391,7 +391,7 @@ pub(super) async fn send(
     notice: &Notice,
 ) -> BTreeMap<HostId, Result<Receipt>> {
     let boxed = Box::new(notice.clone());
-    // Another catalog may have begun the same epoch, unless that is the first.
+    // Another catalog may have begun the same epoch, unless the epoch is the group's first epoch.
     let request = match notice.deleted.history().epoch() > FIRST_EPOCH {
         true => Ask::NotifyUnder(boxed, SenderCatalog(op.catalog)),
         false => Ask::Notify(boxed),

@@ -1,10 +1,11 @@
 //! Decides whether the member of a split's child belongs on this store.
 //!
 //! A split names no store for a host that its proposer has never met. The member then belongs with the parent's replica
-//! of the same ID. That one may have skipped the split by a snapshot, have been removed since, or never have started.
+//! of the same ID. The parent's replica may have skipped the split by a snapshot, have been removed since, or never
+//! have started.
 //!
 //! Ranges that merge forget their splits. But only the restore of a whole cluster leaves their members unnamed, so
-//! those belong on the store that it has written.
+//! those members belong on the store that the restore has written.
 
 use super::Placement;
 use crate::survey::{Links, recorded_store};
@@ -25,7 +26,8 @@ pub(super) struct InheritedMembers(Mutex<BTreeSet<(GroupId, ReplicaId)>>);
 impl InheritedMembers {
     fn insert(&self, group: GroupId, replica: ReplicaId) {
         let mut members = self.0.lock();
-        // Most were split off before their parent's replica joined. The lowest IDs tend to be the oldest.
+        // Most of these members were split off before their parent's replica joined. The lowest IDs tend to be the
+        // oldest.
         if members.len() >= MEMBERS_MAX {
             members.pop_first();
         }
@@ -63,8 +65,9 @@ impl Placement {
         }
     }
 
-    /// Notes a member of the group of `other`, whose `links` these are, if the same member of a further ancestor runs
-    /// here and has made the split towards it, or if it is a range's and this store was restored.
+    /// Notes an inherited member of the group of `other`, whose lineage is `links`. A member is inherited if the same
+    /// member of a more distant ancestor runs here and has made the split towards the group. A range's member is also
+    /// inherited if this store was restored.
     pub(super) fn note_if_inherited(&self, other: &HostedReplica, replica: ReplicaId, links: &Links) {
         let is_inherited = links.ancestry().any(|(child, (parent, index), nonce)| {
             let Some(local) = self.host.group(parent).filter(|local| local.replica == replica) else { return false };
@@ -77,8 +80,8 @@ impl Placement {
         }
     }
 
-    /// Whether a range of this factory runs here as a restore has imported it. The first of a key space never merges
-    /// away.
+    /// Whether a range of this factory runs here as a restore has imported it. The first range of a key space never
+    /// merges away.
     fn has_restored_range(&self, machine: &str) -> bool {
         let factories = &self.host.factories;
         let is_restored = |local: &Arc<GroupShared>| {

@@ -1,10 +1,10 @@
-//! Starts managed replicas: invited ones, and stored ones after a restart.
+//! Starts managed replicas, both after an invitation and after a restart of the host.
 //!
 //! The host that creates a group or adds a member sends the invitation. In case it dies first, a host that receives a
 //! message for a group that it lacks also fetches an invitation from the sender.
 //!
-//! Invariant: an invitation counts only on the store that its membership names, or else on the one that has or had the
-//! same replica of an ancestor (`inheritance`). That store has either never had the replica, or has it or its
+//! Invariant: an invitation counts only on the store that its membership names, or else on the store that has or had
+//! the same replica of an ancestor (`inheritance`). That store has either never had the replica, or has it or its
 //! tombstone. So a stale or repeated invitation cannot make a replica forget a vote.
 
 use super::delete::send;
@@ -57,7 +57,8 @@ impl Placement {
         found.ok_or(PlacementError::NoFactory { host, machine })
     }
 
-    /// Whether the host would accept an invitation to this replica of an application's group, and has not.
+    /// Whether the host would accept an invitation to this replica of an application's group, and has not accepted an
+    /// invitation yet.
     pub(crate) fn lacks(&self, group: GroupId, replica: ReplicaId, machine: &Option<String>) -> bool {
         let mut is_stored = false;
         self.host.registry.inspect(group, |stored, running| is_stored = stored.is_some() || running.is_some());
@@ -103,8 +104,8 @@ impl Placement {
         Ok(())
     }
 
-    /// Whether this host records the deletion of a twin of the inviting group. If the membership does not show that,
-    /// the stores on which its members run may.
+    /// Whether this host records the deletion of a twin of the inviting group. If the membership does not reveal a
+    /// twin, the stores on which the members run may reveal it.
     async fn records_twin_of(self: &Arc<Self>, Invitation { group, history, membership, .. }: &Invitation) -> bool {
         if self.host.factories.deleted(*group).is_none_or(|deleted| deleted.history != *history) {
             return false;
@@ -167,7 +168,7 @@ impl Placement {
         Ok(Some((start, recorded.map_err(|error| self.not_started(error))?)))
     }
 
-    /// Follows up a message for a group that has no replica here, or one of unknown kind.
+    /// Follows up a message for a group that has no replica here, or whose replica here is of unknown kind.
     pub(crate) fn follow_up(self: Arc<Self>, mut from: HostId, group: GroupId) {
         if !self.host.factories.may_manage(group) {
             return;
@@ -344,7 +345,7 @@ impl Placement {
     }
 }
 
-/// Checks that the replica which a host has is the invited one.
+/// Checks that the replica which a host has is the invited replica.
 fn check_same(
     host: HostId,
     existing: &HostedReplica,

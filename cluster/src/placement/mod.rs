@@ -58,12 +58,12 @@ const LOCAL_POLL: Duration = Duration::from_millis(10);
 /// The placement operations of one host.
 pub struct Placement {
     host: Arc<HostShared>,
-    /// Weak, because it holds the data directory lock.
+    /// Weak, because the starter holds the data directory lock.
     starter: Weak<Starter>,
     pool: Arc<dyn Spawner>,
     rpc: Rpc,
     node: OnceLock<Weak<Node>>,
-    /// The managed replicas have been restarted, so a stopped one is not about to run.
+    /// The managed replicas have been restarted, so a stopped replica is not about to run.
     is_resumed: AtomicBool,
     /// The groups whose local replica is being started or deleted.
     claimed: Mutex<BTreeSet<GroupId>>,
@@ -132,7 +132,7 @@ impl Placement {
         self.node.get_or_init(|| Arc::downgrade(node));
     }
 
-    /// The node that it belongs to, unless the host has closed.
+    /// The node that this `Placement` belongs to, unless the host has closed.
     pub(crate) fn node(&self) -> Option<Arc<Node>> {
         self.node.get()?.upgrade()
     }
@@ -159,7 +159,7 @@ impl Placement {
         self.catalog_record().is_some()
     }
 
-    /// The catalog, if this host or one that has answered the survey knows of one.
+    /// The catalog, if this host or a host that has answered the survey knows of a catalog.
     async fn catalog_after(&self, found: &Survey, timeout: Duration) -> Result<Option<Catalog>> {
         let Some(node) = self.node() else { return Ok(None) };
         Ok(node.catalog_among(found.answers().map(|(host, _)| host).collect(), timeout).await?)

@@ -67,7 +67,7 @@ pub(super) enum Search {
 /// One running operation.
 pub(super) struct Operation {
     pub(super) placement: Arc<Placement>,
-    /// The catalog under which it acts. At first, that of the host.
+    /// The catalog under which the operation acts. At first, this is the host's catalog.
     pub(super) catalog: Option<ClusterRecord>,
     began: Time,
     deadline: Time,
@@ -115,7 +115,7 @@ impl Operation {
         Self { placement: Arc::clone(&self.placement), deadline, ..*self }
     }
 
-    /// A later step with a deadline of its own, which acts on what this one has learned.
+    /// A later step with a deadline of its own, which acts on what this operation has learned.
     pub(super) fn follow_up(&self, timeout: Duration) -> Self {
         Self { catalog: self.catalog, ..self.placement.operation(timeout) }
     }
@@ -133,7 +133,7 @@ impl Operation {
         if self.placement.knows(host) { Ok(()) } else { Err(PlacementError::UnknownHost(host)) }
     }
 
-    /// Also refuses a host that was declared lost. As the target of a change, one may be about to return empty.
+    /// Also refuses a host that was declared lost. As the target of a change, such a host may be about to return empty.
     pub(super) fn check_not_gone(&self, host: HostId) -> Result<()> {
         if self.placement.host.is_banned(host) {
             Err(PlacementError::UnknownHost(host))

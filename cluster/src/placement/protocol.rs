@@ -53,7 +53,7 @@ pub(super) enum Ask {
     Remains { group: GroupId },
     /// The `Links` of a running replica, without its keys.
     Links { group: GroupId },
-    /// Like [`Ask::Notify`], unless the host has another catalog of the cluster than this.
+    /// Like [`Ask::Notify`], unless the host knows a different catalog of the cluster than the sender does.
     NotifyUnder(Box<Notice>, SenderCatalog),
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Notice {
     pub(super) group: GroupId,
     pub(super) deleted: DeletedGroup,
     pub(super) remains: Remains,
-    /// Also spares a replica of an earlier epoch, or of another origin.
+    /// Whether the notice also spares a replica of an earlier epoch, or of another origin.
     pub(super) exact: bool,
 }
 
@@ -72,8 +72,8 @@ pub(super) struct Notice {
 pub(super) struct SenderCatalog(pub(super) Option<ClusterRecord>);
 
 impl SenderCatalog {
-    /// Whether the receiver's catalog may have begun the deleted epoch again. A sender without one may have lost its
-    /// record.
+    /// Whether the receiver's catalog may have begun the deleted epoch again. A sender without a catalog may have lost
+    /// its record.
     pub(super) fn may_differ_from(self, own: ClusterRecord) -> bool {
         self.0.map_or(own.generation > 1, |theirs| own.is_rival_of(theirs))
     }

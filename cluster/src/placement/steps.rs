@@ -35,7 +35,7 @@ pub(super) enum Step {
     Await(ReplicaId),
     /// Wait for another change to end.
     AwaitOther,
-    /// Remove a non-voting member: the old one, or a new one whose host has lost it.
+    /// Remove a non-voting member: the old member, or a new member whose host has lost it.
     Remove(ReplicaId),
     /// Delete the data of a former member on the target host.
     Discard(ReplicaId),
@@ -103,8 +103,8 @@ pub(super) fn next(group: &HostedReplica, wanted: Wanted, to: HostId, target: &I
     }
 }
 
-/// Whether a host stores a managed replica that is a member there, but can never take part again. That happens if it
-/// was bootstrapped after a wipe, or if its host has run on another directory.
+/// Whether a host stores a managed replica that is a member there, but can never take part again. That happens if the
+/// replica was bootstrapped after a wipe, or if its host has run on another directory.
 fn is_fenced_on(group: &HostedReplica, hosted: &HostedReplica, host: HostId, target: &Inspection) -> bool {
     group.membership.host_of(hosted.replica) == Some(host)
         && hosted.machine.is_some()
@@ -152,8 +152,8 @@ fn begin(m: &Membership, wanted: Wanted, host: HostId, target: &Inspection) -> R
             change
         }
         Wanted::InPlaceOf(old) if m.is_witness(old) => swap(ConfigChange::add_witness(new, member), old),
-        // The fenced replica is in the way of the new one. It stays a voter, so that a failed repair cannot shrink the
-        // group.
+        // The fenced replica is in the way of the new replica. The fenced replica stays a voter, so that a failed
+        // repair cannot shrink the group.
         Wanted::InPlaceOf(old) if m.is_voter(old) && target.replica.is_some() => return Ok(Step::Abandon(old)),
         Wanted::InPlaceOf(old) if m.is_voter(old) => ConfigChange::replace(old, new, member),
         // The host has lost the old member's data, so there is nothing to keep meanwhile.

@@ -10,7 +10,7 @@ use super::weights::Footprint;
 use longboat_raft::Rng;
 use std::collections::BinaryHeap;
 
-/// First redirects the replicas that move anyway, which costs no step. Then moves others, if `may_add_steps`.
+/// First redirects the replicas that move anyway, which costs no step. Then moves further replicas, if `may_add_steps`.
 pub(super) fn run(drafts: &mut [Draft<'_>], hosts: &mut Hosts, may_add_steps: bool) {
     while pass(drafts, hosts, false, usize::MAX) {}
     if may_add_steps {
@@ -51,7 +51,8 @@ fn pass(drafts: &mut [Draft<'_>], hosts: &mut Hosts, may_add_steps: bool, load_m
     let mut sources: BinaryHeap<_> = hosts.targets().map(|at| (hosts.load(at), at)).collect();
     let mut has_moved = false;
     while let Some((_, from)) = sources.pop() {
-        // A host at the limit gives nothing away, and neither does one within the tolerance of the lightest.
+        // A host at the limit gives nothing away, and neither does a host within the tolerance of the least loaded
+        // host.
         let floor = if load_max == usize::MAX { lowest + tolerance } else { load_max };
         let load = hosts.load(from);
         while let Some((_, _, group)) = offers[from].pop().filter(|_| load > floor) {
@@ -74,8 +75,8 @@ fn pass(drafts: &mut [Draft<'_>], hosts: &mut Hosts, may_add_steps: bool, load_m
 
 /// Lists each host's movable replicas, with those that move anyway last.
 ///
-/// The others are in an order that differs between hosts. Otherwise all hosts would give away the same groups, which
-/// would then share the same hosts, and could only move one member at a time.
+/// The replicas that need not move are in an order that differs between hosts. Otherwise all hosts would give
+/// away the same groups, which would then share the same hosts, and could only move one member at a time.
 fn offers(drafts: &[Draft<'_>], hosts: &Hosts, may_add_steps: bool) -> Vec<Vec<(bool, u64, usize)>> {
     let mut offers = vec![Vec::new(); hosts.len()];
     for (group, draft) in drafts.iter().enumerate() {

@@ -10,9 +10,9 @@ const BYTES_MAX: u64 = 1 << 55;
 /// The limits of one host. They change all the time, so they do not make two layouts unequal.
 #[derive(Clone, Copy, Debug, Eq)]
 pub(crate) struct Disk {
-    /// The most bytes of ranges that moves may bring it to.
+    /// The most bytes of ranges that moves may bring the host to.
     pub(super) fill_bytes: i64,
-    /// The most that it keeps while it is below its reserve.
+    /// The most bytes of ranges that the host keeps while it is below its disk reserve.
     pub(super) kept_bytes: i64,
 }
 

@@ -1,6 +1,7 @@
 //! One group during planning: where each member is, and where it is going.
 //!
-//! Steps are the difference between the two, so a member that the planner moves twice still costs one step.
+//! Steps are the difference between the current and the planned placement, so a member that the planner moves twice
+//! still costs one step.
 //!
 //! Invariants: no two seats share a host, and no seat goes to a host that another member has yet to leave.
 
@@ -210,7 +211,7 @@ impl<'a> Draft<'a> {
             });
         }
         while self.voters().count() > wanted {
-            // A member that does not run goes first, so the quorum survives, and then one that does not serve.
+            // A member that does not run goes first, so the quorum survives, and then a member that does not serve.
             let excess = |at: &usize| {
                 let seat = &self.seats[*at];
                 let crowd = self.voters_in(hosts.zone(seat.host), None, hosts);
@@ -225,7 +226,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Removes the surplus voters that are on leaving hosts, those that do not run first. They go before any other.
+    /// Removes the surplus voters that are on leaving hosts, before any other voter. Voters that do not run are removed
+    /// first.
     fn dismiss(&mut self, wanted: usize) {
         self.seats.sort_by_key(|seat| seat.is_running);
         let surplus = self.voters().count().saturating_sub(wanted);
@@ -235,8 +237,8 @@ impl<'a> Draft<'a> {
         );
     }
 
-    /// Finds a host for each forced seat that cannot stay where it is. Those that do not run have the first choice,
-    /// voters before others.
+    /// Finds a host for each forced seat that cannot stay where it is. Members that do not run choose first, and voters
+    /// choose before non-voting members.
     fn evacuate(&mut self, hosts: &Hosts) -> Result<(), SkipReason> {
         let mut order = Vec::from_iter(0..self.seats.len());
         order.sort_by_key(|at| (self.seats[*at].is_running, !self.seats[*at].votes()));
@@ -316,7 +318,7 @@ impl<'a> Draft<'a> {
             reliable.or_else(|| self.best_among(seat, hosts, is_fit))
         };
         let (best, has_failed) = (among(&|_| true)?, |at| self.failed_on.contains(&hosts.id(at)));
-        // A replica that must move takes a host without room rather than none, or than one in a more crowded zone.
+        // A replica that must move prefers a host without disk space to no host, and to a host in a more crowded zone.
         let crowd = |at| self.voters_in(hosts.zone(at), seat, hosts);
         let roomy =
             (!self.fits(seat, best, hosts)).then(|| among(&|at| self.fits(seat, at, hosts) && !hosts.is_impaired(at)));
@@ -349,7 +351,7 @@ impl<'a> Draft<'a> {
         hosts.best(self.machine_type, voters, is_free)
     }
 
-    /// Like `best`, for a move that can wait until an impaired host has recovered, or a full one has room.
+    /// Like `best`, for a move that can wait until an impaired host has recovered, or a full host has room.
     fn best_fit(&self, seat: usize, hosts: &Hosts) -> Option<HostIndex> {
         self.best_among(Some(seat), hosts, |to| {
             !hosts.is_impaired(to)

@@ -91,7 +91,7 @@ impl Hosts {
         replica.bytes == 0 || layout.disk.is_none_or(|disk| range_bytes + replica.bytes <= disk.fill_bytes)
     }
 
-    /// Whether it is below its disk reserve, and has yet to give up enough ranges.
+    /// Whether the host is below its disk reserve, and has yet to give up enough ranges.
     pub(super) fn is_overfull(&self, at: HostIndex) -> bool {
         let Host { layout, range_bytes, .. } = &self.hosts[at];
         layout.health.cause() == Some(HealthCause::LowDiskSpace)
@@ -127,8 +127,8 @@ impl Hosts {
         if available < zones { Err(PlanError::TooFewZones { needed: zones, available }) } else { Ok(()) }
     }
 
-    /// Returns the free target whose zone has the fewest `voters`, and among those the least loaded that is no last
-    /// resort.
+    /// Returns a free target in the zone with the fewest `voters`. Among such targets, chooses the least loaded host
+    /// that is not a last resort.
     pub(super) fn best(
         &self,
         machine_type: &str,

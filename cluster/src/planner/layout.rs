@@ -38,19 +38,19 @@ pub struct HostLayout {
     /// The host has no factory, and enough other hosts have a factory. The catalog's voters belong on those other
     /// hosts.
     pub(crate) is_front_end: bool,
-    /// The hosts to which its link is broken.
+    /// The hosts to which this host's link is broken.
     pub(crate) cut_off: BTreeSet<HostId>,
     pub(crate) record: TrackRecord,
-    /// `None` unless there are ranges, and it has reported its free space.
+    /// `None` unless there are ranges, and the host has reported its free space.
     pub(crate) disk: Option<Disk>,
 }
 
 /// What earlier surveys and steps have shown of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TrackRecord {
-    /// The machine types for which it is a last resort.
+    /// The machine types for which the host is a last resort.
     pub(crate) avoided: BTreeSet<String>,
-    /// The machine types of which it gets no replica.
+    /// The machine types whose replicas the host may not get.
     pub(crate) barred: BTreeSet<String>,
     /// The host has been up too briefly for a group to regain its zone there.
     pub(crate) is_unsettled: bool,
@@ -65,7 +65,7 @@ pub(crate) struct Wanted {
     pub(crate) voters: Option<usize>,
     /// The policy's number of voters, even if the group has that many.
     pub(crate) by_policy: Option<usize>,
-    /// Whether it is to regain its spread over the zones.
+    /// Whether the group is to regain its spread over the zones.
     pub(crate) spread: bool,
 }
 
@@ -83,7 +83,7 @@ pub struct GroupLayout {
     /// The size that the application has reported, in any unit. A group without a reported size counts as average.
     pub size: Option<u64>,
     pub(crate) wanted: Wanted,
-    /// The epoch of its membership.
+    /// The epoch of the group's membership.
     pub(crate) epoch: GroupEpoch,
     /// The hosts that cannot take a new member, as while another replica of the group is there.
     pub(crate) strays: Vec<HostId>,
@@ -94,15 +94,15 @@ pub struct GroupLayout {
     pub(crate) evicted: Vec<HostId>,
     /// The host of a failed member that can be deleted and rebuilt in place.
     pub(crate) rebuildable: Option<HostId>,
-    /// The hosts on which that has been tried. No move is aborted to try it again.
+    /// The hosts on which a rebuild in place has been tried. No move is aborted to try such a rebuild again.
     pub(crate) rebuilt_on: Vec<HostId>,
     /// The non-voting members that have no state yet, and then those that await their promotion.
     pub(crate) joiners: Vec<Joiner>,
-    /// The host of one that has made no progress for too long.
+    /// The host of a joiner that has made no progress for too long.
     pub(crate) stalled: Option<HostId>,
     /// The hosts whose member runs, but does not serve or lacks its state.
     pub(crate) ailing: Vec<HostId>,
-    /// The hosts on which its state machine has hung or failed. It returns there only if it must.
+    /// The hosts on which the group's state machine has hung or failed. The group returns there only if it must.
     pub(crate) failed_on: Vec<HostId>,
     /// The group's last step has failed.
     pub(crate) is_failing: bool,
@@ -116,10 +116,10 @@ pub(crate) struct Joiner {
     pub(crate) replica: ReplicaId,
     pub(crate) host: HostId,
     pub(crate) applied: Index,
-    /// Of the snapshot that it is receiving.
+    /// The bytes that the joiner has received of its current snapshot.
     pub(crate) received_bytes: u64,
     pub(crate) hindrance: Option<Hindrance>,
-    /// Set while it is ready for its first snapshot, and has received none of it.
+    /// Set while the joiner is ready for its first snapshot, and has received none of it.
     pub(crate) source: Option<Source>,
 }
 
@@ -129,7 +129,8 @@ pub(crate) struct Source {
     pub(crate) host: HostId,
     /// The leader's state machine has stalled.
     pub(crate) is_stalled: bool,
-    /// While it has yet to save that snapshot, the number of saves that have failed on its host.
+    /// The number of failed saves on the leader's host. Set only while the leader has yet to save the joiner's
+    /// snapshot.
     pub(crate) failed_saves: Option<u64>,
 }
 
@@ -222,7 +223,7 @@ impl HostLayout {
         Self { up: true, machine_types: machine_types.into_iter().map(Into::into).collect(), ..Self::default() }
     }
 
-    /// Whether it can be given a replica of this machine type. The catalog's factory is built in.
+    /// Whether the host can be given a replica of this machine type. The catalog's factory is built in.
     pub(crate) fn takes(&self, machine_type: &str) -> bool {
         let can_build = match machine_type {
             CATALOG_FACTORY => !self.refuses_new_replicas && !self.is_front_end,
@@ -231,17 +232,17 @@ impl HostLayout {
         self.up && !self.leaving && can_build && !self.record.barred.contains(machine_type)
     }
 
-    /// Whether its health makes it a last resort for new replicas.
+    /// Whether the host's health makes it a last resort for new replicas.
     pub(crate) fn is_impaired(&self) -> bool {
         self.health.cause().is_some_and(|cause| cause != HealthCause::Draining)
     }
 
-    /// Whether the controller would move a replica off it again.
+    /// Whether the controller would move a replica off this host again.
     pub(crate) fn is_unsound(&self) -> bool {
         self.health.is_unfit() || self.health.cause() == Some(HealthCause::LowDiskSpace) || self.record.is_crashing
     }
 
-    /// Whether it is unsound, or a move or a replica of this machine type has failed there.
+    /// Whether the host is unsound, or a move or a replica of this machine type has failed there.
     pub(crate) fn is_unreliable(&self, machine_type: &str) -> bool {
         self.is_unsound() || self.record.avoided.contains(machine_type)
     }
@@ -260,7 +261,7 @@ impl GroupLayout {
         Self { machine_type: Some(machine_type.into()), members: members.collect(), ..Self::default() }
     }
 
-    /// Whether its size is in bytes.
+    /// Whether the group's size is in bytes.
     pub(crate) fn is_range(&self) -> bool {
         self.machine_type.as_ref().is_some_and(|name| name.starts_with(RANGE_FACTORY_PREFIX))
     }
@@ -276,7 +277,7 @@ impl GroupLayout {
             && (member.state != MemberState::Running || self.stalled == Some(member.host))
     }
 
-    /// Whether its steps may never succeed, so that no other group should wait for them.
+    /// Whether the group's steps may never succeed, so that no other group should wait for them.
     pub(crate) fn may_be_stuck(&self) -> bool {
         self.is_failing || self.is_leaderless
     }

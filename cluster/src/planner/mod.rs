@@ -130,7 +130,7 @@ impl Layout {
             balance::run(&mut drafts, &mut hosts, options.balance);
             plan.unhealthy.extend(drafts.iter().filter(|draft| !draft.is_healthy()).map(Draft::id));
         }
-        // Stable, so that the steps of a group stay in order.
+        // The sort is stable, so that the steps of a group stay in order.
         drafts.sort_by_cached_key(Draft::priority);
         plan.steps = drafts.iter().flat_map(|draft| draft.steps(&hosts)).collect();
         Ok(plan)

@@ -29,7 +29,7 @@ pub(super) struct Size {
 #[derive(Clone, Copy)]
 pub(super) struct Footprint {
     pub(super) weight: usize,
-    /// Zero if that is unknown.
+    /// The replica's size in bytes, or zero if the size is unknown.
     pub(super) bytes: i64,
 }
 
@@ -78,7 +78,7 @@ impl Weights {
         layout.sum_by_host(|group, member| self.weight(group.size, member.kind))
     }
 
-    /// The bytes of each host's ranges, once those changes have finished.
+    /// The bytes of each host's ranges, once the changes under way have finished.
     pub(super) fn range_bytes(self, layout: &Layout) -> BTreeMap<HostId, i64> {
         let mut sums = BTreeMap::new();
         for group in layout.groups.values().filter(|group| group.is_range()) {

@@ -43,7 +43,8 @@ pub struct Executor {
     joiners: Joiners,
     /// The leftover replicas whose deletion was requested.
     cleaned: BTreeSet<(GroupId, ReplicaId)>,
-    /// The least work that any survey has found. Less is progress, even if another executor made it.
+    /// The least work that any survey has found. A lower amount counts as progress, even if another executor did the
+    /// work.
     least_work: usize,
     progressed: Duration,
     backoff: Duration,
@@ -242,7 +243,7 @@ impl Executor {
         }
     }
 
-    /// Surveys and plans. Returns both once nothing is left to do.
+    /// Surveys and plans. Returns the survey and the plan once nothing is left to do.
     async fn replan(&mut self) -> Result<Option<(Surveyed, Plan)>, RebalanceError> {
         let mut survey = self.survey(true).await?;
         if let Some(host) =

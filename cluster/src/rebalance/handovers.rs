@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The pause after a group's first handover. It doubles with each further one, since no voter may be able to save.
+/// The pause after a group's first handover. It doubles with each further handover, since no voter may be able to save.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
@@ -23,7 +23,7 @@ pub(crate) struct Handovers(BTreeMap<GroupId, Record>);
 
 #[derive(Default)]
 struct Record {
-    /// As of the last survey.
+    /// The leader from which the new member awaits a snapshot, as of the last survey.
     source: Option<Source>,
     /// A leader could not save, and no new member has received anything since.
     is_blocked: bool,

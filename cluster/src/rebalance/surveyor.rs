@@ -231,7 +231,7 @@ impl Surveyor {
         Ok(Surveyed { survey, found })
     }
 
-    /// Exchanges the table of decommissions with each host, and so finds out which are up.
+    /// Exchanges the table of decommissions with each host, and so finds out which hosts are up.
     pub(crate) async fn exchange(&mut self, spread: bool) -> Result<BTreeMap<HostId, HostLayout>, RebalanceError> {
         let request = Call::Exchange(if spread { self.marks.clone() } else { Marks::default() });
         let departures = Departures::known_to(self.node.rpc());

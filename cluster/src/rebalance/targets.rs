@@ -109,7 +109,7 @@ impl Targets {
         self.records.values().any(|record| record.bars(now))
     }
 
-    /// The hosts and factories whose last move has failed, with its error.
+    /// The hosts and factories whose last move has failed, each with the error of that move.
     pub(crate) fn failing(&self) -> impl Iterator<Item = (HostId, &str, &str)> {
         self.records
             .iter()

@@ -63,7 +63,7 @@ pub(super) async fn recover(node: Arc<Node>, options: RecoverOptions, progress: 
     Coordinator::new(node, options, progress).run().await
 }
 
-/// Bans the store of a host whose groups are given up, as a recovery would, so that they never serve again.
+/// Bans the store of a host whose groups are given up, as a recovery would, so that those groups never serve again.
 pub(crate) async fn declare_lost(node: Arc<Node>, host: HostId, survivors: BTreeSet<HostId>) -> Result<()> {
     let coordinator = Coordinator { survivors, ..Coordinator::new(node, RecoverOptions::new([host]), Box::new(drop)) };
     let check = Check { lost: [host].into() };
@@ -116,7 +116,7 @@ impl Coordinator {
             let (listing, mut catalog) = self.list_with_catalog().await?;
             let is_recorded = listing.records().is_some() && has_quorum(&catalog);
             let is_over = self.options.dry_run || round == ROUNDS_MAX;
-            // The other groups are decided by its records, and a survivor may not have applied the last of them.
+            // The catalog's records decide the other groups, and a survivor may not have applied the latest records.
             if !is_over {
                 let orders = self.next_orders(&listing, &mut catalog).await?;
                 if !orders.is_empty() {
@@ -147,8 +147,8 @@ impl Coordinator {
         unreachable!("the last round has no orders")
     }
 
-    /// Has the survivors report the ranges that the catalog lacks. A recovered range looks there for its rivals on the
-    /// hosts that are silent by then, and would otherwise serve their keys too.
+    /// Has the survivors report the ranges that the catalog lacks. A recovered range looks in the catalog for its
+    /// rivals on the hosts that are silent by then, and would otherwise serve their keys too.
     async fn complete_catalog(&self, listing: &Listing) -> Result<()> {
         let (catalog, rpc) = (self.node.catalog()?, self.node.rpc());
         for host in listing.hosts_of_unlisted_ranges() {
@@ -163,8 +163,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Lets the catalog's leader finish a rollback that has waited for the lost hosts, and returns whether it has. A
-    /// rollback that takes longer is overtaken: its groups continue with their old state.
+    /// Lets the catalog's leader finish a rollback that has waited for the lost hosts, and returns whether the rollback
+    /// has finished. A rollback that takes longer is overtaken: its groups continue with their old state.
     async fn await_rollback(&self) -> Result<bool> {
         let (catalog, rpc) = (self.node.catalog()?, self.node.rpc());
         let until = rpc.after((4 * self.node.timing().lock_lease).min(rpc.until(self.deadline) / 4));
@@ -194,8 +194,8 @@ impl Coordinator {
         Ok(!lost.is_empty())
     }
 
-    /// Ends the incarnations of the absent groups whose keys these orders give back to an ancestor. This happens before
-    /// the ancestor serves, since this call may be interrupted, and the absent groups' directories may return.
+    /// Ends the epochs of the absent groups whose keys these orders give back to an ancestor. This happens before the
+    /// ancestor serves, since this call may be interrupted, and the absent groups' directories may return.
     async fn displace(&self, listing: &Listing, orders: &[EpochOrder], steps: &BTreeMap<GroupId, Step>) -> Result<()> {
         let mut records = self.planner(listing).displacements(orders, steps);
         let live = records.iter().filter(|(_, record)| record.state == GroupState::Live);
@@ -206,7 +206,8 @@ impl Coordinator {
 
     async fn ban(&self, ban: &Ban) -> Result<()> {
         let (own, date) = (self.node.rpc().id(), Date { unix_nanos: self.node.host().clock.unix_nanos() });
-        // In order, so that of two coordinators that name each other, the first host that both reach admits one.
+        // The hosts are asked in order. If two coordinators name each other as lost, the first host that both reach
+        // admits only one coordinator.
         for host in self.survivors.iter().copied().filter(|host| *host != own).chain([own]) {
             if !self.options.lost.is_empty() {
                 self.ask(host, &date).await?;
@@ -296,11 +297,11 @@ impl Coordinator {
         )))
     }
 
-    /// Checks that every named host is one of the cluster, and that no group depends on one that is not asked.
+    /// Checks that every named host belongs to the cluster, and that no group depends on a host that is not asked.
     async fn check_names(&self) -> Result<()> {
         let listing = match self.list_with_catalog().await {
             Ok((listing, _)) => listing,
-            // The catalog may be silent because it depends on such a host.
+            // The catalog may be silent because it depends on a host that is not asked.
             Err(error) => {
                 let overlooked = self.list().await.ok().and_then(|listing| self.check_asked(&listing).err());
                 return Err(overlooked.unwrap_or(error));
@@ -321,7 +322,7 @@ impl Coordinator {
         }
     }
 
-    /// Checks that this host knows of every named one, unless that `is_listed`.
+    /// Checks that this host knows of every named host, except the hosts for which `is_listed` holds.
     fn check_known(&self, is_listed: impl Fn(HostId) -> bool) -> Result<()> {
         let (host, known, directory) = (self.node.host(), self.node.hosts(), self.node.rpc().directory());
         let is_known = |named: HostId| {
@@ -346,7 +347,7 @@ impl Coordinator {
         listing.is_catalog_behind = record.is_some_and(|record| {
             let done = listing.orders().find(|order| order.group == record.group);
             let mut orders = catalog.values().filter_map(Step::order).chain(done);
-            // A rebuilt catalog knows only what the hosts that it found had.
+            // A rebuilt catalog knows only the groups of the hosts that its rebuild found.
             record.generation > 1 || orders.any(|order| !order.is_whole)
         });
         let records = self.records(&catalog, listing.maybe_merged()).await?;
@@ -354,7 +355,8 @@ impl Coordinator {
         Ok((listing, catalog))
     }
 
-    /// The survivors that know an earlier start of a lost host than another does. It may have been restored in between.
+    /// The survivors that have missed a start of a lost host, which another survivor has seen. The lost host may have
+    /// been restored between the two starts.
     async fn find_cut_off(&self) -> Result<BTreeSet<HostId>> {
         let (request, mut seen) = (LastStarts { hosts: self.options.lost.clone() }, Vec::new());
         for (host, starts) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &request)).all().await {
@@ -441,8 +443,8 @@ impl Coordinator {
         Ok(deleted)
     }
 
-    /// Tells the hosts of these logs which of their children are `deleted`. One that replays an uncommitted split
-    /// without knowing that would give the keys to a child that nobody creates.
+    /// Tells the hosts of these logs which of their children are `deleted`. A host that replays an uncommitted split
+    /// without knowing of the deletion would give the keys to a child that nobody creates.
     async fn share_deletions(
         &self,
         listing: &Listing,
@@ -472,7 +474,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Asks each of these hosts which incarnation of the group was deleted.
+    /// Asks each of these hosts which epoch of the group was deleted.
     async fn deletions(&self, group: GroupId, hosts: Vec<HostId>) -> Result<Vec<GroupIdentity>> {
         let (placement, timeout) = (self.node.placement(), self.node.rpc().until(self.deadline));
         let mut deletions = Vec::new();
@@ -482,7 +484,7 @@ impl Coordinator {
         Ok(deletions)
     }
 
-    /// The orders that this call has not tried. New ones are decided again once their groups' logs cannot change.
+    /// The orders that this call has not tried. New orders are decided again once their groups' logs cannot change.
     async fn next_orders(&self, listing: &Listing, steps: &mut BTreeMap<GroupId, Step>) -> Result<Vec<EpochOrder>> {
         let stop =
             |step: &Step| if let Step::Propose(order) = step { Some((order.group, Some(order.epoch))) } else { None };
@@ -520,7 +522,8 @@ impl Coordinator {
             for &host in &self.survivors {
                 let accept = Accept { orders };
                 orders = self.ask(host, &accept).await?;
-                // The hosts before this one must have any later epoch that it has brought up.
+                // The order that this host returns may have a later epoch. The hosts that were asked earlier must then
+                // accept that epoch too.
                 is_unanimous &= orders.iter().zip(&accept.orders).all(|(now, sent)| now.epoch == sent.epoch);
             }
         }
@@ -621,7 +624,7 @@ impl Coordinator {
     }
 
     /// Removes the children that seem gone, but were merged. After a restore nothing records a merge, and only the keys
-    /// show it: a lost range leaves some keys without an owner.
+    /// show the merge: a lost range leaves some keys without an owner.
     async fn omit_merged(&self, listing: &Listing, steps: &mut BTreeMap<GroupId, Step>) -> Result<()> {
         let gone = steps.iter().filter(|(_, step)| matches!(step, Step::Gone));
         let mut doubtful =
@@ -644,7 +647,7 @@ impl Coordinator {
     }
 
     /// Records the gone groups that the catalog has missed, so that they are missing until they are restored or
-    /// deleted. Ends the incarnations of the `absorbed` groups, whose directories may still return.
+    /// deleted. Ends the epochs of the `absorbed` groups, whose directories may still return.
     async fn record_gone(
         &self,
         listing: &Listing,
@@ -681,8 +684,8 @@ impl Coordinator {
         Some(records.iter().filter(|(_, record)| exists(record)).map(|(group, _)| *group).collect())
     }
 
-    /// The records of the catalog, or of the replica that would continue it, with those of the `ranges` that were
-    /// merged. `None` if there is neither, or that replica is stopped.
+    /// The records of the catalog, or of the replica that would continue the catalog. Includes the records of the
+    /// merged ranges among `ranges`. `None` if there is neither source, or that replica is stopped.
     async fn records(&self, steps: &BTreeMap<GroupId, Step>, ranges: Vec<GroupId>) -> Result<Option<Records>> {
         let Ok(catalog) = self.node.catalog() else { return Ok(None) };
         match steps.get(&catalog.id()) {
@@ -744,7 +747,7 @@ impl Coordinator {
         let without = |group, outcome, reason| GroupRecovery { group, outcome, host: None, epoch: None, reason };
         let failure = |group| self.failures.get(&group).cloned();
         let has_begun = |group, epoch| listing.newest(group).is_some_and(|newest| newest.epoch >= epoch);
-        // An order says nothing about the incarnation that a later restore has begun.
+        // An order says nothing about the epoch that a later restore has begun.
         let is_current = |order: &EpochOrder| listing.newest(order.group).is_none_or(|new| new.epoch <= order.epoch);
         let owners = absorbed.iter().filter_map(|order| Some((order.group, order.absorbed_by()?.group)));
         let (owners, mut groups) = (BTreeMap::from_iter(owners), BTreeMap::new());

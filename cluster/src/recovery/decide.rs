@@ -46,7 +46,8 @@ impl<'a> Survivors<'a> {
         } else if [current, next].iter().any(|members| is_blocked(members, |id| self.is_missing(members, id))) {
             return false;
         }
-        // A witness that is ahead of all others votes for nobody. A replica without state first supplies its log.
+        // A witness that is ahead of all other survivors votes for nobody. A replica without state first supplies its
+        // log.
         let can_win = |candidate: &ReplicaLog| {
             let supplies = |log: &ReplicaLog| {
                 let reaches = log.terms.first().is_some_and(|start| *start <= candidate.last);
@@ -67,7 +68,7 @@ impl<'a> Survivors<'a> {
             && self.latest().all(|log| !log.is_intact)
     }
 
-    /// Whether a quorum of survivors has a leader, whatever the fences of the others say.
+    /// Whether a quorum of survivors has a leader, whatever the fences of the other replicas say.
     fn is_served(self, members: &Membership) -> bool {
         let led = || self.latest().filter(|log| log.has_leader && members.host_of(log.replica) == Some(log.host));
         led().any(|one| {
@@ -131,7 +132,7 @@ fn covers(log: &ReplicaLog, other: &ReplicaLog) -> bool {
     log.commit >= other.commit || (log.last.1 >= other.commit && term(log) == term(other))
 }
 
-/// Whether `log` is committed beyond the last committed membership change of `other`, and yet lacks it.
+/// Whether `log` is committed beyond the last committed membership change of `other`, and yet lacks that change.
 fn contradicts(log: &ReplicaLog, other: &ReplicaLog) -> bool {
     let (own, theirs) = (&log.memberships[committed(log)], &other.memberships[committed(other)]);
     let has_change = own.change_id >= theirs.change_id && may_precede(theirs, own) && !have_other_stores(theirs, own);

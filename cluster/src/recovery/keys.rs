@@ -1,5 +1,6 @@
-//! Finds the keys that a recovery leaves without an owner, or with two. The outcomes of the groups cannot show them:
-//! the catalog may have forgotten a range, and a recovered range may have lost a merge or given up keys in its check.
+//! Finds the keys that a recovery leaves without an owner, or with two owners. The outcomes of the groups cannot show
+//! such keys: the catalog may have forgotten a range, and a recovered range may have lost a merge or given up keys in
+//! its check.
 
 use super::coordinator::{LIST_GRACE, SURVEY_PAUSE};
 use super::plan::Listing;
@@ -22,20 +23,20 @@ pub(super) struct KeyCheck<'a> {
     pub(super) survivors: &'a BTreeSet<HostId>,
     pub(super) deadline: Time,
     pub(super) listing: &'a Listing,
-    /// Groups have yet to be recovered. No check ends until then, and one may revive any retired range.
+    /// Groups have yet to be recovered. No check ends until then, and a check may revive any retired range.
     pub(super) is_preview: bool,
 }
 
 /// What one survey shows of the keys.
 enum Keys {
-    /// The first spans without an owner, or with two. A split or a merge can cause one for a moment.
+    /// The first spans without an owner, or with two owners. A split or a merge can cause such a span for a moment.
     Faults(Vec<OwnershipFault>),
-    /// These ranges are starting or checking, and may yet close a gap or open one.
+    /// These ranges are starting or checking, and may yet close a gap or open a gap.
     Unsettled(BTreeSet<GroupId>),
 }
 
 impl KeyCheck<'_> {
-    /// Reports the faults that last, or else the ranges that leave it open whether there are any.
+    /// Reports the lasting faults. Otherwise reports the unsettled ranges, which leave open whether there are faults.
     pub(super) async fn add_to(&self, report: &mut RecoveryReport) -> Result<(), ClusterError> {
         let rpc = self.node.rpc();
         let within = |time: Duration| rpc.after(time.min(rpc.until(self.deadline) / 2));
@@ -110,7 +111,7 @@ impl KeyCheck<'_> {
         }
     }
 
-    /// A preview has none, since the checks of the recovered ranges may yet end them.
+    /// A preview reports no overlaps, because the checks of the recovered ranges may still remove them.
     fn overlaps(&self, ranges: &BTreeMap<GroupId, RangeDescriptor>) -> Vec<OwnershipFault> {
         let is_stored = |range: &RangeDescriptor| self.listing.spaces.iter().any(|space| space.name == range.space);
         let serving = ranges.iter().filter(|(_, range)| !self.is_preview && range.state.serves() && is_stored(range));
@@ -126,7 +127,7 @@ fn newest_descriptors(replicas: &[Sighting<'_>]) -> BTreeMap<GroupId, RangeDescr
     described.into_iter().map(|(row, range)| (row.group, range.clone())).collect()
 }
 
-/// The groups with the factory of a range, of which no replica has loaded its state.
+/// The groups that have a range factory, and in which no replica has loaded its state.
 fn starting_ranges(replicas: &[Sighting<'_>], spaces: &BTreeSet<KeySpace>) -> BTreeSet<GroupId> {
     let factories = replicas.iter().filter(|own| own.row.range.is_some()).map(|own| own.shape.machine.as_ref());
     let factories = BTreeSet::from_iter(factories.chain(spaces.iter().map(|space| Some(&space.factory))));

@@ -4,25 +4,24 @@
 //!
 //! 1. Every survivor checks that the lost hosts do not answer, and bans their stores.
 //! 2. The catalog takes the following steps first, so that its whole log decides on the other groups. The replicas of
-//!    each group without a quorum stop, and report their logs. [`decide`] chooses one.
+//!    each group without a quorum stop, and report their logs. [`decide`] chooses one replica.
 //! 3. Every survivor accepts that order durably, in the order of their IDs.
 //! 4. The chosen replica applies its whole log and starts in the new epoch. The other replicas are deleted.
 //!
 //! Invariants:
 //! - An order is carried out only after all survivors have accepted it. A coordinator adopts any order that it meets,
 //!   so a group has one order per epoch.
-//! - A deletion excuses only the incarnation that it names, and earlier incarnations. The new epoch is above the
-//!   catalog's, and a survivor from another incarnation than the catalog's is never reported as *whole*, that is, as
-//!   having every acknowledged write. Without the catalog, neither is a survivor that has had no leader since some host
-//!   started, or a survivor among a minority of the hosts. Nor, in any case, is a survivor that has missed a start of a
-//!   lost host.
+//! - A deletion excuses only the epoch that it names, and earlier epochs. The new epoch is above the catalog's, and a
+//!   survivor from another epoch or origin than the catalog's is never reported as *whole*, that is, as having every
+//!   acknowledged write. Without the catalog, a survivor is not whole if it has had no leader since some host started,
+//!   or if it is among a minority of the hosts. A survivor that has missed a start of a lost host is never whole.
 //! - A superseded replica is deleted only after the new epoch has had a leader.
-//! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused. So is
-//!   a parent that lacks the split towards a later descendant, or may lack it because nothing records the groups
-//!   between them. So is a parent whose log has another split into the ID of a child, and a superseded child whose
-//!   ancestor continues from before their split. A gone child whose keys return to its parent is recorded on all
-//!   survivors, which then refuse to restore it alone, and in the catalog, which supersedes a replica of it that
-//!   returns.
+//! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused. A
+//!   parent is also refused if it lacks the split towards a later descendant, or may lack it because nothing records
+//!   the groups between them. A parent is refused too if its log has a different split into the ID of a child. A
+//!   superseded child is refused if its ancestor continues from before their split. A gone child whose keys return to
+//!   its parent is recorded on all survivors and in the catalog. The survivors then refuse to restore the child alone,
+//!   and the catalog supersedes any returning replica of the child.
 
 mod coordinator;
 #[doc(hidden)]

@@ -40,9 +40,9 @@ pub(super) struct Listing {
     groups: BTreeMap<GroupId, BTreeMap<HostId, Trace>>,
     /// The children of each parent that have a replica, with the indexes of their splits.
     splits: BTreeMap<GroupId, BTreeMap<GroupId, Index>>,
-    /// The children of each parent that no survivor has, each with a descendant that one has.
+    /// For each parent, the children that no survivor has. Each child is paired with a descendant that a survivor has.
     bypassed: BTreeMap<GroupId, BTreeMap<GroupId, GroupId>>,
-    /// The groups that no survivor has and whose parents are unknown, each with a descendant that one has.
+    /// The groups that no survivor has and whose parents are unknown, each with a descendant that a survivor has.
     untraced: BTreeMap<GroupId, GroupId>,
     /// The parent of each group, as far as the survivors or the catalog know it.
     parents: BTreeMap<GroupId, GroupId>,
@@ -51,7 +51,8 @@ pub(super) struct Listing {
     claims: Claims,
     /// The branches that lead to the displaced groups that a survivor has.
     returned: Branches,
-    /// The ancestors that the survivors' lineages name, each with its own parent. Nothing records those of ranges.
+    /// The ancestors that the survivors' lineages name, each with its own parent. Nothing records the ancestors of
+    /// ranges.
     ancestors: BTreeMap<GroupId, Option<GroupId>>,
     /// The catalog may have lost writes in a recovery or a rebuild, such as the record of a later epoch.
     pub(super) is_catalog_behind: bool,
@@ -59,7 +60,7 @@ pub(super) struct Listing {
     pub(super) spaces: BTreeSet<KeySpace>,
     /// The survivors' stores.
     pub(super) stores: BTreeMap<HostId, StoreId>,
-    /// The survivors that have missed a start of a lost host, which another has seen.
+    /// The survivors that have missed a start of a lost host, although another survivor has seen that start.
     pub(super) cut_off: BTreeSet<HostId>,
     /// See [`Self::is_outnumbered_by`].
     pub(super) is_minority: bool,
@@ -83,8 +84,8 @@ impl Listing {
         self.groups.get(&group)?.get(&host)
     }
 
-    /// Takes in the catalog's records. For each group whose parent no survivor has, finds the nearest ancestor that one
-    /// has.
+    /// Takes in the catalog's records. For each group whose parent no survivor has, finds the nearest ancestor that a
+    /// survivor has.
     pub(super) fn complete(&mut self, records: Option<BTreeMap<GroupId, GroupRecord>>) {
         self.records = records;
         let records = || self.records.iter().flatten();
@@ -95,7 +96,7 @@ impl Listing {
             children.chain(trace.parent().map(|(parent, _)| (group, parent)))
         });
         self.parents = recorded.chain(listed).collect();
-        // A record without hosts is only that of a deletion, which names no parent.
+        // A record without hosts only records a deletion, and names no parent.
         let roots = records().filter(|(_, record)| record.parent.is_none() && !record.hosts.is_empty());
         let roots: BTreeSet<GroupId> = roots.map(|(group, _)| *group).collect();
         let (mut bypassed, mut untraced) = (BTreeMap::<GroupId, BTreeMap<_, _>>::new(), BTreeMap::new());
@@ -117,8 +118,8 @@ impl Listing {
         (self.bypassed, self.untraced, self.claims, self.returned) = (bypassed, untraced, claims, returned);
     }
 
-    /// Whether fewer hosts have replicas than are lost or have lost theirs. The survivors may then have been the ones
-    /// that were cut off, while the cluster went on to a later epoch.
+    /// Whether fewer hosts have replicas than are lost or have lost their replicas. The survivors may then have been
+    /// the side that was cut off, while the cluster went on to a later epoch.
     pub(super) fn is_outnumbered_by(&self, lost: &BTreeSet<HostId>) -> bool {
         let (mut present, mut absent) = (BTreeSet::new(), lost.clone());
         for (host, replica) in self.groups().flat_map(|group| self.replicas(group)) {
@@ -135,7 +136,8 @@ impl Listing {
         members.any(|member| member.host == host) || self.records.iter().flatten().any(|(_, r)| r.hosts.contains(&host))
     }
 
-    /// A host that is not `asked` and has not left, although a group's fate depends on it, with that group.
+    /// A host that is not `asked` and has not left, although a group's fate depends on the host. Returns the host with
+    /// that group.
     pub(super) fn overlooked_host(
         &self,
         asked: &BTreeSet<HostId>,
@@ -173,18 +175,18 @@ impl Listing {
         self.records()?.get(&group)
     }
 
-    /// The group's incarnation according to the catalog, unless the group was deleted.
+    /// The group's identity according to the catalog, unless the group was deleted.
     fn recorded_life(&self, group: GroupId) -> Option<GroupIdentity> {
         self.record(group).filter(|record| !record.is_deleted()).map(|record| record.identity(group))
     }
 
-    /// The incarnations of a group that a survivor has, or that the catalog expects.
+    /// The identities of a group that a survivor has, or that the catalog expects.
     fn lives(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<GroupIdentity> {
         let logs = found.iter().filter_map(|(_, found)| found.log.as_ref());
         logs.map(|log| identity(group, log)).chain(self.recorded_life(group)).collect()
     }
 
-    /// The hosts that record a deletion which may or may not have ended the group's known incarnations.
+    /// The hosts that record a deletion which may or may not have ended the group's known epochs.
     pub(super) fn deletions_needed(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<HostId> {
         let has_life = !self.lives(group, found).is_empty();
         found.iter().filter(|(_, found)| has_life && found.is_deleted).map(|(host, _)| *host).collect()
@@ -218,13 +220,14 @@ impl Listing {
         links.is_some_and(|links| links.has_split(child, index, nonce))
     }
 
-    /// Each ancestor of the group, nearest first, after its child on the way there.
+    /// Each ancestor of the group, nearest first. Each pair holds the ancestor's child that leads to the group, and
+    /// then the ancestor.
     fn descent(&self, group: GroupId) -> impl Iterator<Item = (GroupId, GroupId)> + '_ {
         self.line(group).zip(self.line(group).skip(1))
     }
 
-    /// An ancestor that a survivor has, and that has begun another incarnation which lacks the split towards the group.
-    /// A nearer ancestor proves nothing, since it may be superseded too.
+    /// An ancestor that a survivor has, and that has begun a new epoch without the split towards the group. A nearer
+    /// ancestor proves nothing, since it may be superseded too.
     fn ancestor_without_split(&self, group: GroupId) -> Option<GroupId> {
         self.descent(group).filter(|(_, ancestor)| self.has_state(*ancestor)).find_map(|(child, ancestor)| {
             let epoch = self.newest(ancestor)?.epoch;
@@ -234,8 +237,7 @@ impl Listing {
         })
     }
 
-    /// A relative that may have got the keys of a displaced group, through an incarnation of an ancestor that no
-    /// survivor has.
+    /// A relative that may have got the keys of a displaced group, through an ancestor's epoch that no survivor has.
     fn possible_heir(&self, group: GroupId) -> Option<GroupId> {
         let is_present = |ancestor: GroupId| {
             let epoch = self.newest(ancestor).filter(|_| self.has_state(ancestor)).map(|newest| newest.epoch);
@@ -247,7 +249,8 @@ impl Listing {
                 let has_both = |host| [child, sibling].into_iter().all(|it| self.has_split(ancestor, host, it));
                 self.replicas(ancestor).any(|(host, _)| has_both(host))
             };
-            // Two of them would be recovered together. The incarnation that has displaced the later one is a third.
+            // Two of them would be recovered together. The epoch that has displaced the later group counts as a third
+            // epoch.
             let has_third_life = self.record(ancestor).is_some_and(|record| record.epoch.0 > FIRST_EPOCH.0 + 1);
             let returned = || self.returned.beside(ancestor, child, is_of_same_life).filter(|_| has_third_life);
             self.claims.rival(ancestor, child, None, is_of_same_life).or_else(returned)
@@ -297,13 +300,13 @@ impl Listing {
         absent.filter_map(|group| Some((group, self.missing_record(group)?))).collect()
     }
 
-    /// The record that ends the incarnation of the gone group which this order calls absorbed.
+    /// The record that ends the epoch of the gone group which this order calls absorbed.
     pub(super) fn displaced_record(&self, order: &EpochOrder) -> GroupRecord {
         GroupRecord::displaced(order.epoch, self.parents.get(&order.group).copied())
     }
 
-    /// The members that will never start, although their hosts answer. No invitation starts one whose store is not
-    /// named: it comes from the import that its host has missed, or from a local replica of its parent.
+    /// The members that will never start, although their hosts answer. No invitation starts a member whose store is not
+    /// named. Such a member comes from the import that its host has missed, or from a local replica of its parent.
     fn unborn_members(&self, group: GroupId, found: &[(HostId, Inspected)]) -> Vec<(HostId, ReplicaId)> {
         let logs = || found.iter().filter_map(|(_, found)| found.log.as_ref());
         let Some(epoch) = logs().filter(|log| !log.memberships.is_empty()).map(|log| log.epoch).max() else {
@@ -380,7 +383,7 @@ impl Listing {
         self.groups().chain(children).chain(ancestors).filter(|group| !serves(*group)).collect()
     }
 
-    /// Whether a member that `observer` knows runs on its host, in the same incarnation and without a fence.
+    /// Whether a member that `observer` knows runs on its host, in the same epoch and origin and without a fence.
     fn takes_part(&self, observer: &HostedReplica, id: ReplicaId) -> bool {
         let is_it = |(host, replica): (HostId, &HostedReplica)| {
             (replica.replica, Some(host)) == (id, observer.membership.host_of(id))
@@ -442,8 +445,8 @@ impl Listing {
         })
     }
 
-    /// The epoch that the group has begun, and the last that it may have used. Each step of a recovery raises one of
-    /// them.
+    /// The epoch that the group has begun, and the last epoch that the group may have used. Each step of a recovery
+    /// raises one of the two.
     pub(super) fn epochs(&self, group: GroupId) -> (Option<GroupEpoch>, GroupEpoch) {
         let listed = self.groups.get(&group).into_iter().flatten().map(|(_, listed)| listed);
         let used =
@@ -467,8 +470,8 @@ fn is_current(life: GroupIdentity, recorded: GroupIdentity) -> bool {
     matches!(life.relation_to(recorded), Relation::Same | Relation::Supersedes)
 }
 
-/// Refuses a group that lacks a quorum while another group has its ID. Its next epoch would end that one, or continue
-/// it.
+/// Refuses a group that lacks a quorum while another group has its ID. The refused group's next epoch would end or
+/// continue the other group.
 fn refuse_beside_twin(recorded: GroupIdentity, survivors: Survivors<'_>) -> Option<Step> {
     let is_twin = |log: &&ReplicaLog| identity(recorded.group, log).relation_to(recorded) == Relation::Unrelated;
     let host = survivors.latest().find(is_twin)?.host;
@@ -532,14 +535,14 @@ impl Planner<'_> {
         let open = order.as_ref().filter(|order| Some(order.epoch) > latest);
         let chosen = open.and_then(|order| {
             let named = logs.iter().find(|log| (log.host, log.replica) == (order.host, order.replica));
-            // An empty replica may have joined under its ID.
+            // An empty replica may have joined under the ID of the replica that the order names.
             named.filter(|log| !log.memberships.is_empty() || log.epoch == order.epoch || !log.is_intact)
         });
         let recorded = self.listing.recorded_life(group);
         let is_latest = recorded.map(GroupIdentity::epoch) <= latest;
         let is_deferred = |log: &ReplicaLog| self.listing.trace(group, log.host).is_some_and(|own| own.is_deferred);
         match open {
-            // Also if it is deferred: it could still begin that epoch, and acknowledge writes.
+            // This case includes a deferred replica, which could still begin the ordered epoch and acknowledge writes.
             Some(order) if chosen.is_some_and(|log| log.is_intact) => return Step::Finish(order.clone()),
             None if is_latest && stopped <= latest && survivors.has_quorum() => {
                 // A leader may have the state in memory, although the files are gone.
@@ -573,7 +576,7 @@ impl Planner<'_> {
         if let Some(reason) = refusal.or_else(|| self.missing_split(group, choice.log)) {
             return Step::Refuse(reason);
         }
-        // The restore of an ancestor has not waited for an incarnation that was superseded.
+        // The restore of an ancestor has not waited for a superseded epoch of this group.
         if !is_current
             && !self.listing.merges(group)
             && let Some(ancestor) = self.listing.ancestor_without_split(group)
@@ -629,7 +632,7 @@ impl Planner<'_> {
         !listing.cut_off.contains(&host) && (has_catalog || (has_followed && !listing.is_minority))
     }
 
-    /// Whether one deletion has ended every known incarnation of the group.
+    /// Whether one deletion has ended every known epoch of the group.
     pub(super) fn is_deleted(
         &self,
         group: GroupId,
@@ -673,7 +676,8 @@ impl Planner<'_> {
     }
 
     /// The records that displace the absent groups, if these orders continue an ancestor from before their splits. A
-    /// reserved child never gets an order too: it may not have existed, and a split into its ID can be repeated.
+    /// reserved child gets only such a record, and never an order. That child may not have existed, and a split into
+    /// its ID can be repeated.
     pub(super) fn displacements(
         &self,
         orders: &[EpochOrder],
@@ -708,8 +712,9 @@ impl Planner<'_> {
         ))
     }
 
-    /// Refuses a log with a split into the ID of a surviving group, unless that split is the one that created it.
-    /// A deposed leader may have one at another key, and the parent would drop keys that the child does not have.
+    /// Refuses a log with a split into the ID of a surviving group, unless that split created the surviving group. A
+    /// deposed leader may have such a split at a different key, and the parent would drop keys that the child does not
+    /// have.
     fn other_split(&self, group: GroupId, log: &ReplicaLog) -> Option<String> {
         let listing = self.listing;
         let is_other = |child: &&GroupId| {
@@ -732,8 +737,8 @@ impl Planner<'_> {
     }
 
     /// Refuses a log that lacks the split towards a surviving descendant. The log's indexes prove nothing: a superseded
-    /// incarnation may have passed the index without the split, and only a catalog that has lost no writes knows that
-    /// the incarnation is superseded.
+    /// epoch may have passed the index without the split, and only a catalog that has lost no writes knows that the
+    /// epoch is superseded.
     fn missing_split(&self, group: GroupId, log: &ReplicaLog) -> Option<String> {
         // A group that merges checks its keys in the new epoch, and yields the descendant's keys.
         if self.listing.trace(group, log.host).is_some_and(|own| own.merges) {

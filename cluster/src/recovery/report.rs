@@ -29,7 +29,7 @@ pub struct RecoveryReport {
     /// serves.
     #[serde(default)]
     pub gaps: Vec<OwnershipFault>,
-    /// Likewise, the first 100 spans that two ranges of the range store serve.
+    /// The first 100 spans that two ranges of the range store serve.
     #[serde(default)]
     pub overlaps: Vec<OwnershipFault>,
 }

@@ -18,7 +18,7 @@ type Result<T> = std::result::Result<T, ClusterError>;
 
 /// The most groups in a request or a reply.
 pub(super) const PAGE_GROUPS: usize = 1024;
-/// How long a lost host has to show that it is not.
+/// How long a host that is named as lost has to show that it still runs.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first pause before a host is told of the bans, and the attempts per connection. Each pause doubles.
 const NOTICE_PAUSE: Duration = Duration::from_millis(20);
@@ -63,19 +63,21 @@ pub(super) struct Check {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Checked {
-    /// The hosts that it knows, except banned ones.
+    /// The hosts that the receiver knows, except banned hosts.
     pub(super) hosts: BTreeSet<HostId>,
-    /// The stores of the lost hosts: the last that it has seen of each, and those that its replicas record.
+    /// The stores of the lost hosts: the last store that the receiver has seen of each host, and the stores that the
+    /// receiver's replicas record.
     pub(super) stores: Vec<(HostId, StoreId)>,
 }
 
-/// Bans stores. This also tells a banned host about its own.
+/// Bans stores. This also tells a banned host that its own store is banned.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Ban {
     pub(super) stores: Vec<(HostId, StoreId)>,
 }
 
-/// Records the date of a recovery or a restore, which decides against one that other hosts have had.
+/// Records the date of a recovery or a restore. The date decides a conflict with a different recovery or restore on
+/// other hosts.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Date {
     pub(super) unix_nanos: u64,
@@ -87,7 +89,7 @@ pub(super) struct LastStarts {
     pub(super) hosts: BTreeSet<HostId>,
 }
 
-/// Describes the logs of groups. With an epoch, first stops the replica if it is in an earlier one.
+/// Describes the logs of groups. With an epoch, first stops the replica if it is in an earlier epoch.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Inspect {
     pub(super) groups: Vec<(GroupId, Option<GroupEpoch>)>,
@@ -99,13 +101,14 @@ pub(super) struct Inspected {
     pub(super) log: Option<ReplicaLog>,
     /// The replicas that are corrupt or were deleted.
     pub(super) destroyed: BTreeSet<ReplicaId>,
-    /// Some incarnation of the group was deleted.
+    /// Some epoch of the group was deleted.
     pub(super) is_deleted: bool,
     /// The group's latest epoch order, or an order that only says that the replica has been superseded.
     pub(super) order: Option<EpochOrder>,
 }
 
-/// Records orders, and stops the replicas that they supersede. The reply has the orders in force, which may be others.
+/// Records orders, and stops the replicas that they supersede. The reply has the orders in force, which may differ from
+/// the orders sent.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Accept {
     pub(super) orders: Vec<EpochOrder>,
@@ -117,7 +120,7 @@ pub(super) struct Execute {
     pub(super) orders: Vec<EpochOrder>,
 }
 
-/// Deletes managed replicas that are in an earlier epoch than the given one, which has a leader.
+/// Deletes the managed replicas whose epoch is earlier than the given epoch. The given epoch already has a leader.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Discard {
     pub(super) replicas: Vec<(GroupId, ReplicaId, GroupEpoch)>,
@@ -129,7 +132,7 @@ pub(super) struct Peek {
     pub(super) after: Option<GroupId>,
 }
 
-/// Like [`Peek`], for those of these groups that were merged.
+/// Like [`Peek`], but reads which of these groups were merged.
 #[derive(Serialize, Deserialize)]
 pub(super) struct PeekMerged {
     pub(super) groups: Vec<GroupId>,
@@ -139,8 +142,8 @@ pub(super) struct PeekMerged {
 #[derive(Serialize, Deserialize)]
 struct Minorities;
 
-/// Answers recoveries, and tells the hosts that connect of the bans and their date: a banned one must stop, and a new
-/// one lacks them.
+/// Answers recoveries, and tells each connecting host of the bans and their date. A banned host must stop, and a new
+/// host lacks the bans.
 pub(crate) fn serve(node: &Arc<Node>) {
     serve_methods(node);
     let weak = Arc::downgrade(node);
@@ -150,8 +153,8 @@ pub(crate) fn serve(node: &Arc<Node>) {
 /// Repeats the notice, since the replies of a banned host are dropped like its other frames.
 fn notify(node: Arc<Node>, host: HostId) {
     let mut stores = node.host().stores.recoveries.bans();
-    // A new host has never met the lost ones, and knows no store of theirs. That ends once a host is back with a new
-    // one.
+    // A new host has never met the lost hosts, and so knows none of their stores. The ban of an unknown store ends once
+    // its host is back with a new store.
     stores.retain(|(_, store)| !store.is_zero());
     stores.extend(node.host().banned_hosts().into_iter().map(|lost| (lost, StoreId::ZERO)));
     let date = Date { unix_nanos: node.host().stores.timeline.decided_at() };
@@ -234,7 +237,8 @@ async fn last_starts(node: Arc<Node>, LastStarts { hosts }: LastStarts, _: Conte
 
 async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) -> Result<Vec<Inspected>> {
     let host = Arc::clone(node.host());
-    // With an order of that epoch, a replica in an earlier one may be a new member that has yet to hear from the group.
+    // If an order for that epoch exists, a replica in an earlier epoch may be a new member that has yet to hear from
+    // the group.
     let is_new = |group, epoch| host.stores.recoveries.order(group).is_none_or(|order| order.epoch < epoch);
     let stops =
         groups.iter().filter_map(|(group, epoch)| Some((*group, epoch.filter(|epoch| is_new(*group, *epoch))?)));
@@ -291,7 +295,7 @@ async fn execute(node: Arc<Node>, Execute { orders }: Execute, call: Context) ->
     for &(group, _) in &groups {
         let reason = match on_pool(&node, move |starter| Ok(starter.start_recovered(group))).await? {
             Ok(()) => continue,
-            // Another coordinator is at it.
+            // Another coordinator is already starting the replica.
             Err(StartError::AlreadyStarted(_)) => {
                 while on_pool(&node, move |starter| Ok(is_busy(starter.start_recovered(group)))).await? {
                     pause(&node, call.deadline, group).await?;

@@ -1,5 +1,5 @@
-//! Finds the stores of lost hosts in a survivor's records. Hosts connect only when they have to, so it may have met
-//! none.
+//! Finds the stores of lost hosts in a survivor's records. Hosts connect only when they have to, so the survivor may
+//! never have met a lost host.
 
 use crate::epochs::orders::on_pool;
 use crate::{ClusterError, Node};

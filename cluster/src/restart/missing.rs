@@ -1,6 +1,7 @@
 //! Finds the managed replicas that a host lacks after a restart, such as the children of splits that it has missed.
 //!
-//! Invariant: the search ends only when no peer that answers names a replica that this host would start and has not.
+//! Invariant: the search ends only when no peer that answers names a replica that this host would start and has not
+//! started yet.
 
 use super::{counterparts, pause_after};
 use crate::Node;
@@ -18,13 +19,14 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub struct MissingReplicas {
     has_started: AtomicBool,
-    /// The peers that are still asked, and the groups in which each has last found this host missing.
+    /// The peers that are still being asked. Each peer has the groups in which it last found this host's replica
+    /// missing.
     peers: Mutex<BTreeMap<HostId, Vec<GroupId>>>,
 }
 
 impl MissingReplicas {
-    /// Starts the search, and the replicas that it finds. Only the first call counts. Make it after resuming the stored
-    /// ones.
+    /// Starts the search, and the replicas that it finds. Only the first call counts. Call this after resuming the
+    /// stored replicas.
     pub fn search(node: &Arc<Node>) {
         let running = node.host().registry.running();
         if node.missing.has_started.swap(true, Ordering::SeqCst) || running.is_empty() {

@@ -23,12 +23,12 @@ use std::time::Duration;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The pause before the next listing. It grows with the time since the first.
+/// The pause before the next listing. The pause grows with the time since the first listing.
 fn pause_after(node: &Node, first: Time) -> Duration {
     Duration::from_nanos(node.rpc().now().nanos_since(first) / 16).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
-/// The report of a peer that has started its replicas. It has this host's counterparts.
+/// The report of a peer that has started its replicas. The report has this host's counterparts.
 async fn counterparts(node: &Node, peer: HostId) -> Result<Report, CallError> {
     let scope = Scope { only: Selection::Naming(node.rpc().id()), ..Scope::new(CALL_TIMEOUT, Consult::Never) };
     Some(report_of(node, peer, &scope).await?).filter(|report| report.setup.is_ready).ok_or(CallError::Busy)

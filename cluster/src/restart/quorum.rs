@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The shortest wait for voters that lag. Under load, all do by a little.
+/// The shortest wait for voters that lag. Under load, all voters lag a little.
 const WAIT_MIN: Duration = Duration::from_secs(1);
-/// How long to wait while none of them advances.
+/// How long to wait while no lagging voter advances.
 const STALL: Duration = Duration::from_secs(3);
 /// How long the voters' hosts may try to call each other.
 const LINK_PATIENCE: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 type Replicas = BTreeMap<GroupId, ReplicaId>;
 
-/// The stopped replicas that may be needed, once the host has resumed the others.
+/// The stopped replicas that may be needed, once the host has resumed its other stored replicas.
 #[derive(Debug, Default)]
 pub struct UnstartedMembers(Mutex<Option<Replicas>>);
 
@@ -63,7 +63,8 @@ async fn run(node: Arc<Node>, mut stopped: Replicas) {
     *node.unstarted_members.0.lock() = Some(Replicas::new());
 }
 
-/// Whether the replica is a member of a managed group that runs elsewhere, or of which most members are only stopped.
+/// Whether the replica is a member of a managed group that is still needed. Such a group runs elsewhere, or most of its
+/// members are only stopped.
 fn is_needed(host: &HostShared, judged: &Judged<'_>, own: ReplicaId) -> bool {
     let is_member = judged.members.iter().any(|member| (member.replica, member.host) == (own, host.config.host));
     let runs_elsewhere = judged.sightings.iter().any(|other| other.runs() && other.shape.machine.is_some());

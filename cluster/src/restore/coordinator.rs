@@ -192,7 +192,7 @@ impl Coordinator {
         })
     }
 
-    /// A dry run takes none.
+    /// A dry run takes no lock.
     async fn take_lock(&self, catalog: &Catalog) -> Result<Option<CatalogLock>> {
         if self.options.is_rollback && self.node.host().finalized_level() < ROLLBACK_LEVEL {
             return Err(ClusterError::NotFinalized.into());
@@ -291,8 +291,8 @@ impl Coordinator {
         Ok((groups, kept))
     }
 
-    /// Keeps new groups from taking the IDs that the catalog does not know, as after a rollback. It accepts a record of
-    /// epoch zero only for an ID that has none.
+    /// Keeps new groups from taking the IDs that the catalog does not know, as after a rollback. The catalog accepts a
+    /// record of epoch zero only for an ID without a record.
     async fn reserve(&self, catalog: &Catalog, plans: &[Planned]) -> Result<()> {
         let reserved = GroupRecord::new(GroupState::Reserved, None, History::default());
         let groups = Vec::from_iter(plans.iter().filter(|plan| plan.is_unrecorded).map(|plan| plan.life.group));
@@ -329,7 +329,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Sends the exports to their hosts. `done` of the `total` groups precede them.
+    /// Sends the exports to their hosts. `done` of the `total` groups were sent before these exports.
     async fn stage(&self, plans: &[&Planned], done: usize, total: usize) -> Result<()> {
         for (at, few) in plans.chunks(BATCH_GROUPS).enumerate() {
             self.report(OnlineRestorePhase::Restore, done + at * BATCH_GROUPS, total);
@@ -338,7 +338,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Records the lives of staged groups that do not exist.
+    /// Records the new epochs of staged groups that do not exist.
     async fn record(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
         if !plans.is_empty() {
             self.check_unchanged(turn, plans).await?;
@@ -356,10 +356,10 @@ impl Coordinator {
         self.check_recorded(turn, plans).await
     }
 
-    /// Replaces the groups by their staged exports. They have served, split and moved since the plan, so it is made
-    /// again.
+    /// Replaces the groups by their staged exports. The groups may have served, split and moved since the plan was
+    /// made, so the restore plans again.
     async fn roll_back(&self, turn: &Turn, work: &mut Work) -> Result<BTreeMap<GroupId, KeptState>> {
-        // Each plan reads the backup, which is no progress here.
+        // Each plan reads the backup, but those reads do not count as progress here.
         let deadline = self.deadline();
         let rollback = loop {
             let census = self.census(&turn.catalog).await?;
@@ -444,7 +444,7 @@ impl Coordinator {
         Ok(groups)
     }
 
-    /// Deletes these replicas of earlier lives.
+    /// Deletes these replicas of earlier epochs.
     async fn clear(&self, replicas: impl IntoIterator<Item = (HostId, GroupId, ReplicaId, GroupEpoch)>) -> Result<()> {
         let mut by_host = BTreeMap::<_, Vec<_>>::new();
         for (host, group, replica, epoch) in replicas {
@@ -457,7 +457,7 @@ impl Coordinator {
     }
 
     /// Fails if a recovery has touched these groups or their ancestors since the plan. A recovery takes no lock, since
-    /// the catalog may be down. One that begins later finds the restored groups.
+    /// the catalog may be down. A recovery that begins later finds the restored groups.
     async fn check_unchanged(&self, turn: &Turn, plans: &[&Planned]) -> Result<()> {
         let own = plans.iter().map(|plan| (plan.life.group, plan.last_epoch));
         let expected = Vec::from_iter(own.chain(plans.iter().filter_map(|plan| plan.ancestor)));
@@ -510,7 +510,7 @@ fn check_stores(turn: &Turn, census: &Census) -> Result<()> {
     Err(ClusterError::Invalid(text).into())
 }
 
-/// The groups of the backup of which the catalog keeps only the ID.
+/// The backup's groups for which the catalog keeps only the ID.
 async fn merged_groups(catalog: &Catalog, manifest: &BackupManifest) -> Result<BTreeSet<GroupId>> {
     let (mut records, groups) = (BTreeMap::new(), manifest.groups.iter().map(|export| export.group).collect());
     catalog.add_merged(&mut records, groups, REQUEST_TIMEOUT).await?;

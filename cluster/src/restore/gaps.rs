@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone)]
 pub(super) struct Owners {
     ranges: BTreeMap<GroupId, RangeDescriptor>,
-    /// The key spaces in which an existing range cannot tell its keys now, so that a gap may be none.
+    /// The key spaces in which an existing range cannot tell its keys now, so that a gap may not be real.
     uncertain: BTreeSet<String>,
 }
 
@@ -30,7 +30,7 @@ impl Owners {
         Self { ranges, uncertain }
     }
 
-    /// Becomes what it would be after these ranges have replaced any with their IDs.
+    /// Returns the owners as they would be after the `restored` ranges have replaced any ranges with the same IDs.
     pub(super) fn with(mut self, restored: impl IntoIterator<Item = (GroupId, RangeDescriptor)>) -> Self {
         self.ranges.extend(restored);
         self
@@ -40,7 +40,8 @@ impl Owners {
         gaps(self.ranges.iter().map(|(group, keys)| (*group, keys)))
     }
 
-    /// The first gaps in the key spaces of the `restored` groups, and the certain ones in those of the `others`.
+    /// The first gaps in the key spaces of the `restored` groups, and the certain gaps in the key spaces of the
+    /// `others`.
     pub(super) fn gaps_beside(
         &self,
         restored: impl Iterator<Item = GroupId>,
@@ -79,7 +80,7 @@ impl Owners {
         returning
     }
 
-    /// Becomes what it would be after the deletion of these groups.
+    /// Returns the owners as they would be after the deletion of these groups.
     pub(super) fn without(mut self, deleted: &[GroupId]) -> Self {
         // A key space that is left without ranges is still one gap.
         for replaced in deleted {
@@ -89,7 +90,7 @@ impl Owners {
     }
 
     /// Fails if one of the `replaced` ranges has keys outside the `exports`. Other ranges do not count: the hosts
-    /// answer at different moments, so one may since have merged into a replaced one.
+    /// answer at different moments, so another range may since have merged into a replaced range.
     pub(super) fn check_kept(
         &self,
         replaced: &[GroupId],
@@ -118,7 +119,7 @@ impl Owners {
     }
 }
 
-/// The keys that this range claims of the first of the `gaps` that it meets.
+/// The keys that this range claims in the first of the `gaps` that the range overlaps.
 fn first_met(gaps: &[OwnershipFault], keys: &RangeDescriptor) -> Option<Box<OwnershipFault>> {
     let gap = gaps.iter().find(|gap| keys.state != RangeState::Retired && meets(gap, keys))?;
     let (start, end) = ((&keys.start).max(&gap.start).clone(), keys.end.iter().chain(&gap.end).min().cloned());

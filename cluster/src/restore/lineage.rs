@@ -3,13 +3,14 @@
 //!
 //! An *owner* is a group that exists, or is about to be restored. Two owners have no key in common if
 //! - one descends from the other, and the ancestor's state has the split towards it; or
-//! - they descend from different children of one group, and one incarnation of that group has made both splits. Their
-//!   own states [decide that](crate::ownership::forks). Records and backups decide only where a state is lost, or lacks
-//!   the prior splits.
+//! - they descend from different children of one group, and one epoch of that group has made both splits. Their own
+//!   states [decide that](crate::ownership::forks). Records and backups decide only where a state is lost, or lacks the
+//!   prior splits.
 //!
-//! The existing groups satisfy this among themselves, so a restored group is compared only with its nearest relatives.
-//! A gone group, whose state no reachable host has, is no owner, but it keeps its [claim](crate::ownership::claims). A
-//! restore ends the claim of a descendant whose keys it takes, and is refused by any other claim.
+//! The existing groups satisfy these conditions among themselves, so a restored group is compared only with its nearest
+//! relatives. A gone group, whose state no reachable host has, is no owner, but it keeps its
+//! [claim](crate::ownership::claims). A restore ends the claim of a descendant whose keys it takes, and is refused by
+//! any other claim.
 
 use super::OnlineRestoreError;
 use super::source::SourceBackup;
@@ -30,9 +31,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The backup of some of the groups to restore.
 struct Source<'a> {
     backup: &'a SourceBackup,
-    /// The groups that it proves to have existed side by side, and their ancestors.
+    /// The groups that the backup proves to have existed side by side, and their ancestors.
     backed_up: BTreeSet<GroupId>,
-    /// The groups that other hosts had then, and their ancestors. It knows only their IDs.
+    /// The groups that other hosts had at the time of the backup, and their ancestors. The backup knows only their IDs.
     elsewhere: BTreeSet<GroupId>,
 }
 
@@ -44,14 +45,14 @@ pub(crate) struct Family<'a> {
     /// other keys.
     may_be_foreign: bool,
     sources: Vec<Source<'a>>,
-    /// The groups to restore, with the lineages that replace any others of theirs.
+    /// The groups to restore, with their lineages. Each lineage replaces any other known lineage of its group.
     restored: &'a BTreeMap<GroupId, Links>,
     /// Each group's parent, and the index of their split if it is known.
     parents: BTreeMap<GroupId, (GroupId, Option<Index>)>,
-    /// The nonce of that split, by the group's own state.
+    /// The nonce of the split that created each group, according to the group's own state.
     nonces: BTreeMap<GroupId, u32>,
-    /// For a parent and a child, the nonces of the splits between those IDs from which owners descend, each with such
-    /// an owner.
+    /// For each pair of a parent ID and a child ID, the nonces of the splits between them. Only splits from which an
+    /// owner descends are listed, each with one such owner.
     splits: BTreeMap<(GroupId, GroupId), BTreeMap<u32, GroupId>>,
     /// The branches that lead to the owners.
     branches: Branches,
@@ -76,7 +77,7 @@ impl<'a> Family<'a> {
         backups: &'a [SourceBackup],
         restored: &'a BTreeMap<GroupId, Links>,
     ) -> Self {
-        // An export without a backup counts as one of a cluster that was never restored.
+        // An export without a backup is assumed to come from a cluster that was never restored.
         let is_of_this_timeline = |group| match backups.iter().find(|backup| backup.groups.contains(group)) {
             Some(backup) => backup.is_of(census.timeline),
             None => census.timeline == TimelineId::ZERO,
@@ -132,7 +133,7 @@ impl<'a> Family<'a> {
                 && nonces_agree(nonce, self.nonce(child))
         };
         let agrees = |links: &Links| {
-            // The ID of its root may be that of a child in another history.
+            // The ID of the group's root ancestor may belong to a child in a different history.
             let last = links.line(group).last().map_or(group, |(_, (parent, _), _)| parent);
             let is_root = links.parent.is_none() || links.reaches_root();
             links.line(group).all(is_same) && !(is_root && self.nonces.contains_key(&last))
@@ -141,9 +142,10 @@ impl<'a> Family<'a> {
         holders.iter().any(|holder| holder.trace.links.as_ref().is_some_and(agrees))
     }
 
-    /// Looks for absent groups that are younger than the backup, and of which nothing says whether they had a parent.
+    /// Looks for absent groups that are younger than the backup, and for which no source says whether they had a
+    /// parent.
     fn find_untraced(&self) -> BTreeMap<Option<&'a str>, GroupId> {
-        // A record without hosts is only that of a deletion.
+        // A record without hosts only records a deletion.
         let is_root = |group| self.census.record(group).is_some_and(|record| !record.hosts.is_empty());
         let has_sources = self.restored.keys().all(|group| self.source_of(*group).is_some());
         let is_backed_up = |group| has_sources && self.sources.iter().all(|source| source.backed_up.contains(&group));
@@ -162,7 +164,7 @@ impl<'a> Family<'a> {
         owners.map(|(_, owner)| (self.census.factory(owner), owner)).collect()
     }
 
-    /// Finds the parents. A later source overrides an earlier one.
+    /// Finds the parents. A later source overrides an earlier source.
     fn link(&mut self, groups: &BTreeSet<GroupId>) {
         let (census, mut known) = (self.census, Vec::new());
         for &group in groups {
@@ -209,7 +211,7 @@ impl<'a> Family<'a> {
     }
 
     /// Checks one of the restored groups. Returns the existing ancestor on whose state the answer rests, if there is
-    /// one.
+    /// such an ancestor.
     pub(crate) fn check(&self, group: GroupId, factory: Option<&str>) -> Result<Option<GroupId>, OnlineRestoreError> {
         let own = &self.restored[&group];
         if own.keys.is_some() {
@@ -308,8 +310,8 @@ impl<'a> Family<'a> {
         displaced
     }
 
-    /// An existing group that may have split off `last` in an earlier incarnation, if this timeline has never heard of
-    /// that split.
+    /// An existing group that may have split off `last` in an earlier epoch, if this timeline has never heard of that
+    /// split.
     fn possible_ancestor(&self, last: GroupId, factory: Option<&str>) -> Option<GroupId> {
         let (census, mut exports) = (self.census, self.manifest.groups.iter());
         let is_known = self.roots.contains(&last)
@@ -348,7 +350,7 @@ impl<'a> Family<'a> {
         self.sources.iter().map(|source| source.backup).find(|backup| backup.groups.contains(&restored))
     }
 
-    /// Whether only its ID suggests that a group is the one which the backup knows.
+    /// Whether only the group's ID suggests that it is the same group that the backup knows.
     fn is_unproven(&self, backup: Option<&SourceBackup>, child: GroupId) -> bool {
         let exported = backup.and_then(|backup| backup.epochs.get(&child).copied());
         let is_renewed = self.census.record(child).is_some_and(|it| it.epoch > exported.unwrap_or(FIRST_EPOCH));
@@ -367,14 +369,14 @@ impl<'a> Family<'a> {
         rivals.find(|owner| may_serve(*owner) || !self.vouched.contains(&child))
     }
 
-    /// An owner below a sibling of `child`, if their absent `parent` may have split them off in different incarnations.
+    /// An owner below a sibling of `child`, if their absent `parent` may have split them off in different epochs.
     fn rival(&self, parent: GroupId, child: GroupId) -> Option<GroupId> {
         if self.vouched.contains(&child) {
             return None;
         }
         let mut deleted = self.census.traces(parent).filter_map(|(_, trace)| trace.deleted.as_ref());
         let needs_proof = self.may_be_foreign || deleted.any(|life| !life.nonces.is_empty());
-        // A sibling may come from an incarnation before the exported incarnation, as well as from a later incarnation.
+        // A sibling may come from an epoch of the parent that is earlier or later than the exported epoch.
         let mut exported = self.sources.iter().filter_map(|source| source.backup.epochs.get(&parent));
         let is_renewed = self.census.last_epoch(parent) > FIRST_EPOCH || exported.any(|epoch| *epoch > FIRST_EPOCH);
         let is_late = |group| is_renewed || is_of_later_life(self.nonce(group));
@@ -382,7 +384,7 @@ impl<'a> Family<'a> {
             self.sources.iter().any(|source| source.backed_up.contains(&child) && source.elsewhere.contains(&sibling))
         };
         let seems_of_one_life = |sibling| match self.has_timelines() {
-            // Each timeline can have a first incarnation with this ID. No sibling has come from another timeline while
+            // Each timeline can have a first epoch with this ID. No sibling has come from another timeline while
             // `child` has a claim.
             true => is_beside(sibling) && self.claims.branches().has(parent, child),
             false => is_beside(sibling) || !(is_late(child) || is_late(sibling)),
@@ -394,8 +396,7 @@ impl<'a> Family<'a> {
         })
     }
 
-    /// Whether an owner's state, one backup, or a deleted incarnation of `parent` that a host remembers, has both
-    /// children.
+    /// Whether an owner's state, one backup, or a deleted epoch of `parent` that a host remembers, has both children.
     fn are_of_one_life(&self, parent: GroupId, children: [GroupId; 2]) -> bool {
         let is_backed_up = |Source { backup, backed_up, .. }: &Source<'_>, child: &GroupId| {
             let exported = backup.nonces.get(child).copied();
@@ -413,7 +414,7 @@ impl<'a> Family<'a> {
             })
     }
 
-    /// Whether a lineage has the split that created `child`, and not merely one into its ID.
+    /// Whether a lineage has the split that created `child`, and not merely a split into the child's ID.
     fn has_split(&self, links: &Links, child: GroupId) -> bool {
         let created = self.parents.get(&child).and_then(|(_, index)| *index);
         links.has_split(child, created.unwrap_or_default(), self.nonce(child))

@@ -107,8 +107,8 @@ fn replica_on(members: &Membership, host: HostId) -> Option<ReplicaId> {
     members.hosts.iter().find(|(_, member)| member.host == host).map(|(id, _)| *id)
 }
 
-/// The application names the replicas of a group without a factory when it starts them. So each keeps the ID that its
-/// host had, or else takes the ID of that host. All other replicas get IDs that the group has not `used`.
+/// The application names the replicas of a group without a factory when it starts them. So each such replica keeps the
+/// ID that its host had, or else takes the ID of that host. All other replicas get IDs that the group has not `used`.
 fn replica_ids(shape: &Shape<'_>, hosts: &[HostId], used: &BTreeSet<ReplicaId>) -> Vec<(HostId, ReplicaId)> {
     let mut ids = BTreeMap::new();
     let earlier = |life: Option<&Membership>| {

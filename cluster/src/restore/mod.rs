@@ -1,16 +1,17 @@
 //! Brings groups back into a running cluster, from any backup or from exports.
 //!
-//! Only the running cluster knows which epochs and keys are in use. A census asks it, and `lineage` and `spans` decide
-//! whether a key would have two owners. `plan` and `members` choose the new lives, and the `coordinator` then
+//! Only the running cluster knows which epochs and keys are in use. A census asks the cluster, and `lineage` and
+//! `spans` decide whether a key would have two owners. `plan` and `members` choose the new epochs, and the
+//! `coordinator` then
 //!
 //! 1. sends each export to the hosts of its members (`send`), which verify and keep it (`staging`);
 //! 2. in a `rollback`, has all old replicas stopped and copied (`retire`);
-//! 3. records the new lives in the catalog;
+//! 3. records the new epochs in the catalog;
 //! 4. has the hosts turn their exports into replicas. A host that misses this does so by itself.
 //!
 //! Invariants:
 //! - Nothing changes until every check has passed and every export is verified.
-//! - A life is recorded before it serves. Checking and recording it happen in one `turn`, which excludes other
+//! - A new epoch is recorded before it serves. Checking and recording it happen in one `turn`, which excludes other
 //!   restores.
 //! - An epoch has one export: its origin names that export and the calling host, and an attempt that finds no replica
 //!   takes a new epoch.
@@ -76,7 +77,7 @@ async fn at_a_time<F: Future>(limit: usize, tasks: Vec<F>) -> Vec<F::Output> {
     results
 }
 
-/// The first items, up to the item with which they reach `bytes_max`.
+/// The first items, up to and including the item that brings their total size to `bytes_max`.
 fn first_batch<T>(items: &[T], bytes_max: u64, bytes: impl Fn(&T) -> u64) -> &[T] {
     let mut total = 0_u64;
     let last = items.iter().position(|item| {

@@ -29,24 +29,25 @@ pub(super) struct Planned {
     factory: Option<String>,
     pub(super) life: GroupIdentity,
     is_range: bool,
-    /// The catalog's record of the new incarnation. `None` if an earlier call has imported it.
+    /// The catalog's record of the new epoch. `None` if an earlier call has imported the group.
     pub(super) record: Option<GroupRecord>,
     /// The group is to be imported, and neither the catalog nor a host knows its ID.
     pub(super) is_unrecorded: bool,
-    /// The position of its export, and its members.
+    /// The position of the group's export, and the group's members.
     meta: SnapshotMeta,
     voters_wanted: usize,
-    /// The hosts that have answered that they lack the replica of a voter which an earlier call has added.
+    /// The hosts that report no replica for a voter that an earlier call added.
     lost_voters: Vec<HostId>,
-    /// The hosts that had state of an earlier incarnation during the checks.
+    /// The hosts that had state of an earlier epoch during the checks.
     pub(super) earlier_hosts: BTreeSet<HostId>,
-    /// The last epoch that the group was known to have used then.
+    /// The last epoch that the group was known to have used during the checks.
     pub(super) last_epoch: GroupEpoch,
-    /// What is left of earlier incarnations.
+    /// The replicas that remain from earlier epochs.
     pub(super) leftovers: Vec<(HostId, ReplicaId, GroupEpoch)>,
     /// The ancestor that has given up the group's keys, and the last epoch that it has used.
     pub(super) ancestor: Option<(GroupId, GroupEpoch)>,
-    /// The IDs that no new group may take: its own, and those of its absent ancestors. A range has none.
+    /// The IDs that no new group may take: the restored group's ID, and the IDs of its absent ancestors. Empty for a
+    /// range.
     pub(super) kept_ids: Vec<GroupId>,
     /// The records that end the gone descendants whose keys the restored group takes back.
     pub(super) displaced: Vec<(GroupId, GroupRecord)>,
@@ -61,7 +62,7 @@ impl Planned {
         self.meta.membership.hosts.iter().map(|(replica, member)| (member.host, import(*replica))).collect()
     }
 
-    /// The records that begin its life, and end the groups that it displaces.
+    /// The records that begin the group's new epoch, and end the displaced groups.
     pub(super) fn records(&self) -> impl Iterator<Item = (GroupId, GroupRecord)> {
         self.record.iter().map(|record| (self.life.group, record.clone())).chain(self.displaced.iter().cloned())
     }
@@ -71,7 +72,7 @@ impl Planned {
         Self { displaced, ..self }
     }
 
-    /// The hosts of its members, except the members that are being added.
+    /// The hosts of the group's members, except the members that are being added.
     pub(super) fn hosts(&self) -> BTreeSet<HostId> {
         let members = &self.meta.membership;
         members.hosts.iter().filter(|(id, _)| !members.promotions.contains_key(id)).map(|(_, it)| it.host).collect()
@@ -103,14 +104,14 @@ impl Planned {
 /// A group to restore, or to resume.
 pub(super) struct Selected {
     pub(super) export: BackupGroup,
-    /// What a cluster backup says of it.
+    /// What a cluster backup says of the group.
     described: Option<ClusterGroup>,
     /// The replica with the newest membership, if an earlier call has imported the group.
     imported: Option<HostedReplica>,
 }
 
 impl Selected {
-    /// Whether no earlier call has imported it.
+    /// Whether no earlier call has imported the group.
     pub(super) fn is_new(&self) -> bool {
         self.imported.is_none()
     }
@@ -124,7 +125,7 @@ pub(super) struct Header {
 
 pub(super) struct Planner<'a> {
     pub(super) manifest: &'a BackupManifest,
-    /// Complete, and with the catalog.
+    /// A complete census, which includes the catalog.
     pub(super) census: &'a Census,
     /// The calling host.
     pub(super) own: HostId,
@@ -132,8 +133,8 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// What a rollback of the `named` groups replaces: those that exist, also from an earlier import, and all ranges
-    /// with any of the `keys` of their exports.
+    /// The groups that a rollback of the `named` groups replaces. These are the named groups that exist, even from an
+    /// earlier import, and all ranges that have any of the exports' `keys`.
     pub(super) fn replaced(&self, named: &BTreeSet<GroupId>, keys: &[RangeDescriptor]) -> Vec<GroupId> {
         let census = self.census;
         let is_starting = |record: &GroupRecord| matches!(record.state, GroupState::Creating | GroupState::Splitting);
@@ -143,8 +144,9 @@ impl Planner<'_> {
         census.groups().into_iter().filter(|it| is_named(*it) || has_keys(*it)).collect()
     }
 
-    /// Fails unless the lineages show that the `named` exports have all keys of `group`, which is one of them, and of
-    /// the children that it has split off since. Descriptors decide for a range.
+    /// Fails unless the lineages show that the `named` exports have all keys of `group`, and of the children that
+    /// `group` has split off since the backup. `group` is one of the named groups. For a range, descriptors decide
+    /// instead.
     pub(super) fn check_lineage(&self, group: GroupId, named: &BTreeMap<GroupId, Links>) -> Result<()> {
         let (census, exported) = (self.census, &named[&group]);
         let is_absent = census.lineages(group).next().is_none();
@@ -167,8 +169,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Whether the present `group`, or a deleted incarnation of `group` if it is absent, has made the `exported`
-    /// group's split into `child`.
+    /// Whether the present `group`, or a deleted epoch of `group` if it is absent, has made the `exported` group's
+    /// split into `child`.
     fn has_split(&self, group: GroupId, exported: &Links, child: GroupId) -> bool {
         let census = self.census;
         let (index, nonce) = (exported.children[&child], exported.nonces.get(&child).copied().unwrap_or(0));
@@ -229,8 +231,7 @@ impl Planner<'_> {
         one.is_new() && self.census.record(group).map_or_else(is_remembered, GroupRecord::is_deleted)
     }
 
-    /// The groups of the backup that are not `planned`, although no replica of their present incarnation runs with its
-    /// state.
+    /// The groups of the backup that are not `planned`, although no replica of their present epoch runs with its state.
     pub(super) fn unavailable(&self, planned: &[Planned]) -> Vec<GroupId> {
         let is_planned = |group: &GroupId| planned.binary_search_by_key(group, |plan| plan.life.group).is_ok();
         let is_unavailable = |group: &GroupId| {
@@ -241,8 +242,8 @@ impl Planner<'_> {
         groups.filter(|group| !is_planned(group) && is_unavailable(group)).collect()
     }
 
-    /// The exports whose parents do not exist or have no export, so that only these exports can say which incarnation
-    /// of the parent has split them off.
+    /// The exports whose parents do not exist or have no export. Only these exports can say which epoch of the parent
+    /// has split them off.
     fn orphans(&self) -> impl Iterator<Item = &BackupGroup> {
         let is_exported = |group| self.manifest.groups.binary_search_by_key(&group, |export| export.group).is_ok();
         let is_orphan =
@@ -250,8 +251,8 @@ impl Planner<'_> {
         self.described().filter(move |(_, one)| one.is_none_or(is_orphan)).map(|(export, _)| export)
     }
 
-    /// The replica of the incarnation that an earlier call has begun from this export. Fails with a host of any other
-    /// incarnation, or of an incarnation that has lost its quorum since.
+    /// A replica of the epoch that an earlier call began from this export. The error names a host that has a different
+    /// epoch, or whose epoch has lost its quorum since the import.
     fn earlier_import(&self, export: &BackupGroup) -> std::result::Result<Option<HostedReplica>, HostId> {
         let (group, holders) = (export.group, self.census.holders(export.group));
         let record = self.census.record(group);
@@ -271,8 +272,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether the group has a quorum in an incarnation that no restore from this export has begun, as after a
-    /// recovery.
+    /// Whether the group has a quorum in an epoch that no restore from this export has begun, as after a recovery.
     pub(super) fn is_continued(&self, export: &BackupGroup) -> bool {
         let holders = self.census.current_holders(export.group);
         self.earlier_import(export).is_err() && holders.iter().any(|holder| self.has_quorum(holder.replica))
@@ -283,16 +283,16 @@ impl Planner<'_> {
         !is_blocked(members, |voter| members.host_of(voter).is_some_and(|host| lost.contains(&host)))
     }
 
-    /// The hosts of the replica's voters that have no state of its incarnation.
+    /// The hosts of the replica's voters that have no state of the replica's epoch.
     fn lost_voters(&self, replica: &HostedReplica) -> Vec<HostId> {
         let has_it = |host: &HostId| self.census.fellows(replica.identity()).any(|fellow| fellow.host == *host);
         let voters = replica.membership.voters.iter().filter_map(|voter| replica.membership.host_of(*voter));
         voters.filter(|host| !has_it(host)).collect()
     }
 
-    /// Plans the selected groups. `headers` is parallel to them, and `lineage` reads lineages from a backup.
-    /// Plain exports have no such function, since they need not have existed side by side. `current` has the members of
-    /// the groups that a rollback replaces.
+    /// Plans the selected groups. `headers` is parallel to the selected groups, and `lineage` reads lineages from a
+    /// backup. Plain exports have no such function, since they need not have existed side by side. `current` has the
+    /// members of the groups that a rollback replaces.
     pub(super) fn plan(
         &self,
         selected: &[Selected],
@@ -359,7 +359,7 @@ impl Planner<'_> {
         selected.iter().zip(headers).map(one).collect()
     }
 
-    /// The factory that is to manage the group. That of a range is named after its key space.
+    /// The factory that is to manage the group. A range's factory is named after the range's key space.
     fn factory(&self, Selected { export, described, imported }: &Selected, header: &Header) -> Option<String> {
         if let Some(replica) = imported {
             return replica.machine.clone();
@@ -395,7 +395,7 @@ impl Planner<'_> {
         next.ok_or(OnlineRestoreError::NoEpochLeft(export.group))
     }
 
-    /// What its hosts will report. The controller adds the voters that it lacks.
+    /// The record that the group's hosts will report. The controller adds the voters that the group lacks.
     fn record(&self, plan: &Planned, header: &Header) -> GroupRecord {
         let (mut record, members) =
             (GroupRecord::new(GroupState::Live, plan.factory.clone(), plan.life.history), &plan.meta.membership);
@@ -416,7 +416,7 @@ impl Planner<'_> {
     }
 }
 
-/// The incarnation that `importer` begins from this export.
+/// The identity of the epoch that `importer` begins from this export.
 pub(super) fn life(
     backup: &BackupManifest,
     export: &BackupGroup,

@@ -1,6 +1,7 @@
 //! Reads a backup on a host's snapshot pool, which the host's replicas need too.
 //!
-//! Invariant: a bucket that does not answer holds only a part of the pool, and none of it once its restores have ended.
+//! Invariant: a bucket that does not answer holds only a part of the pool, and no part of the pool once its restores
+//! have ended.
 
 use super::OnlineRestoreError;
 use super::patience::Patience;
@@ -28,7 +29,7 @@ pub(crate) struct BackupReader {
     patience: Patience,
 }
 
-/// Dropping it ends the jobs that wait for its bucket.
+/// An opened backup. Dropping this value ends the jobs that wait for its bucket.
 struct Opened {
     node: Arc<Node>,
     dir: Arc<BackupDir>,
@@ -46,7 +47,7 @@ impl BackupReader {
     pub(crate) async fn open(node: &Arc<Node>, path: PathBuf, timeout: Duration) -> Result<Self> {
         let patience = Patience::new(node, timeout);
         let opening = async {
-            // On the pool, since the client of a bucket reads files as it starts.
+            // This runs on the pool, because the client of a bucket reads files as it starts.
             let located =
                 node.placement().on_pool(move |_, starter| Ok(BackupDir::locate(starter.export_disk(), &path)));
             let dir = located.await?.map_err(BackupError::from)?.wrapped(|disk| patience.clone().intercept(disk));
@@ -100,7 +101,7 @@ impl BackupReader {
 }
 
 impl Opened {
-    /// Runs `work`, which may block. Fails if the bucket has failed, even if `work` has passed over that.
+    /// Runs `work`, which may block. Fails if the bucket has failed, even if `work` has ignored the failure.
     async fn read<T: Send + 'static>(&self, work: impl FnOnce(&BackupDir) -> Result<T> + Send + 'static) -> Result<T> {
         let (dir, turn) =
             (Arc::clone(&self.dir), if self.dir.is_bucket() { Some(self.take_turn().await?) } else { None });

@@ -44,8 +44,8 @@ pub struct OnlineRestoreReport {
     /// Whether the backup's manifest says that it is [one moment](crate::backup::BackupManifest::consistent).
     #[serde(default)]
     pub consistent: bool,
-    /// Whether groups that this restore leaves alone exist beside the restored groups. The restored groups then leave
-    /// the moment of those groups, so data that has moved between the two sets may be missing, or in both.
+    /// Whether the cluster also has groups that this restore leaves alone. The restored and the untouched groups then
+    /// reflect different times. So data that has moved between the two sets may be missing, or may be in both sets.
     #[serde(default)]
     pub leaves_others: bool,
 }

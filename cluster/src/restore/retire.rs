@@ -1,7 +1,7 @@
 //! A host's part in a rollback: it stops its old replicas for good, and keeps a copy of their state.
 //!
-//! Invariant: the copy is durable before the host replies, unless an operator does without it. It has every write that
-//! this host has acknowledged, in its export or else in its log.
+//! Invariant: the copy is durable before the host replies, unless an operator does without the copy. The copy has every
+//! write that this host has acknowledged, in its export or else in its log.
 
 use super::report::KeptState;
 use super::turn::GroupTurn;
@@ -29,10 +29,10 @@ const DIR: &str = "rolled-back";
 const LOG: &str = "log.jsonl";
 /// How long the requests in flight may take before the export begins. Without a quorum they never finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long one export may take. It goes on if its caller gives up.
+/// How long one export may take. The export continues if its caller gives up.
 pub(super) const EXPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// Stops the replicas that are in an earlier epoch than the given one. This can be repeated.
+/// Stops the replicas that are in an earlier epoch than the given epoch. The request can be repeated.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Retire {
     pub(super) groups: BTreeMap<GroupId, GroupEpoch>,
@@ -48,7 +48,8 @@ pub(super) struct Retire {
 pub(super) struct Retired {
     /// The host's replica ran until this request.
     pub(super) was_running: bool,
-    /// The host's replica was left alone, because it does not run and no export has its state up to this index.
+    /// Set if the host's replica was left alone, because the replica does not run and no export has its state up to
+    /// this index.
     pub(super) spared_at: Option<Index>,
     /// A recovery has chosen the rollback's epoch, or a later epoch.
     pub(super) is_overtaken: bool,

@@ -1,7 +1,7 @@
-//! Finishes a rollback that the catalog records. Its caller does that, and so does the catalog's leader.
+//! Finishes a rollback that the catalog records. Both the rollback's caller and the catalog's leader run this code.
 //!
-//! Invariant: the new lives are recorded only once every old replica has stopped for good, or its host has left the
-//! cluster. So two lives of a group never serve together.
+//! Invariant: the new epochs are recorded only once every old replica has stopped for good, or its host has left the
+//! cluster. So two epochs of a group never serve together.
 
 use super::REQUEST_TIMEOUT;
 use super::report::KeptState;
@@ -32,13 +32,13 @@ pub(super) async fn finish(
 ) -> Result<BTreeMap<GroupId, KeptState>> {
     let (node, deadline) = (&catalog.node, catalog.node.rpc().after(EXPORT_TIMEOUT));
     let kept = switch(catalog, rollback, overwrites_storage, deadline).await?;
-    // A host that misses this installs its exports once the lock is free.
+    // A host that misses this request installs its exports once the lock is free.
     FanOut::new(node.hosts(), |host| ask(node, host, Install::default(), deadline)).all().await;
     catalog.finish(Command::Unlock(rollback.token, Index(u64::MAX))).await;
     Ok(kept)
 }
 
-/// Stops the old replicas, and records the new lives unless a recovery has overtaken the rollback. Returns the latest
+/// Stops the old replicas, and records the new epochs unless a recovery has overtaken the rollback. Returns the latest
 /// copy of each group's old state.
 pub(super) async fn switch(
     catalog: &Catalog,
@@ -50,7 +50,7 @@ pub(super) async fn switch(
     let (node, mut request) = (&catalog.node, Retire { groups: rollback.ended.clone(), exported, overwrites_storage });
     let (mut members, mut kept) = (rollback.hosts.clone(), BTreeMap::<GroupId, KeptState>::new());
     let (mut is_overtaken, mut was_running) = (false, true);
-    // A group can gain a member until its last replica stops, so the last round must find none that runs.
+    // A group can gain a member until its last replica stops, so the last round must find no running replica.
     while std::mem::take(&mut was_running) && !is_overtaken {
         let hosts = staying(catalog, &members | &node.hosts()).await?;
         let (mut absent, mut spared) = (BTreeSet::new(), BTreeSet::new());

@@ -18,8 +18,8 @@ type Result<T> = std::result::Result<T, OnlineRestoreError>;
 const PART_BYTES: usize = 256 << 10;
 /// The bytes of an export that are read at once, and are then in flight to each host.
 const WINDOW_BYTES: u64 = 2 << 20;
-/// The bytes of the exports that are loaded together from a bucket. That is less than the downloads of large exports
-/// hold.
+/// The bytes of the exports that are loaded together from a bucket. This amount is less than the memory that the
+/// downloads of large exports use.
 const LOAD_BYTES: u64 = 32 << 20;
 
 /// Resolves once each host has verified its copies, and made them durable.

@@ -16,7 +16,7 @@ type Result<T> = std::result::Result<T, ClusterError>;
 const PROBE_DELAY: Duration = Duration::from_secs(2);
 const ATTEMPTS_MAX: usize = 3;
 
-/// Deletes what is left of earlier incarnations: these replicas, if they are still in these epochs.
+/// Deletes these replicas of earlier epochs, if the replicas are still in the given epochs.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Clear(pub(crate) Vec<(GroupId, ReplicaId, GroupEpoch)>);
 
@@ -25,7 +25,7 @@ impl Method for Clear {
     type Reply = Result<()>;
 }
 
-/// Forgets the deletions of incarnations before these epochs, since the groups are back.
+/// Forgets the deletions from before these epochs, since the groups are back.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Revive(pub(crate) Vec<(GroupId, GroupEpoch)>);
 
@@ -43,7 +43,8 @@ pub(crate) fn serve(node: &Node) {
     super::staging::serve(node);
 }
 
-/// Makes a request of a restore, and repeats it if it is lost. It fails before the deadline if the host stays silent.
+/// Makes a request of a restore, and repeats it if it is lost. The call fails before the deadline if the host stays
+/// silent.
 pub(super) async fn ask<T, M>(node: &Node, host: HostId, request: M, deadline: Time) -> Result<T>
 where
     M: Method<Reply = Result<T>>,

@@ -9,23 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What the check of restored groups needs to know of their backup.
 #[derive(Clone, Debug)]
 pub struct SourceBackup {
-    /// The groups that were restored from it.
+    /// The groups that were restored from the backup.
     pub(crate) groups: BTreeSet<GroupId>,
     timeline: TimelineMark,
-    /// The epochs of the exports that it proves to have existed side by side.
+    /// The epochs of the exports that the backup proves to have existed side by side.
     pub(crate) epochs: BTreeMap<GroupId, GroupEpoch>,
     /// The nonces of the splits that created those groups and their ancestors, as far as they were read.
     pub(crate) nonces: BTreeMap<GroupId, u32>,
-    /// The groups that a host's backup has left to those of other hosts.
+    /// The groups that a host's backup has left to the backups of other hosts.
     pub(crate) elsewhere: BTreeSet<GroupId>,
 }
 
 /// The number in a manifest that counts from the ID of its timeline.
 #[derive(Clone, Copy, Debug)]
 enum TimelineMark {
-    /// Of a cluster's backup.
+    /// The operation counter of a cluster's backup.
     Operations(u64),
-    /// Of a host's backup. It is random in a cluster that was never restored.
+    /// The ID of a host's backup. The ID is random in a cluster that was never restored.
     BackupId(u64),
 }
 
@@ -57,7 +57,7 @@ impl SourceBackup {
         }
     }
 
-    /// Whether it was taken on this timeline.
+    /// Whether the backup was taken on this timeline.
     pub(crate) fn is_of(&self, timeline: TimelineId) -> bool {
         match self.timeline {
             TimelineMark::BackupId(_) if timeline == TimelineId::ZERO => true,
@@ -66,8 +66,8 @@ impl SourceBackup {
     }
 }
 
-/// The groups that descend from another incarnation of an ancestor than the one in `lineages`, each with that ancestor.
-/// A host's backup can have both.
+/// The groups that descend from a different epoch of an ancestor than the epoch in `lineages`, each with that ancestor.
+/// A host's backup can contain both the group and the ancestor.
 pub fn disowned(manifest: &BackupManifest, lineages: &BTreeMap<GroupId, Lineage>) -> BTreeMap<GroupId, GroupId> {
     // Stale exports may merely lag behind a split.
     let stale = BTreeSet::from_iter(manifest.groups.iter().filter(|export| export.stale).map(|export| export.group));

@@ -11,9 +11,9 @@ use std::sync::Arc;
 /// Asks a host whether its part of a rollback fits above its disk reserve.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct CheckSpace {
-    /// The groups whose old state it keeps if it has them, each with its size in the backup.
+    /// The groups whose old state the host keeps if it has them, each with the group's size in the backup.
     pub(super) kept: Vec<(GroupId, u64)>,
-    /// The size of the exports that it gets.
+    /// The size of the exports that the host gets.
     pub(super) staged_bytes: u64,
 }
 
@@ -26,7 +26,7 @@ pub(super) async fn serve(node: Arc<Node>, request: CheckSpace, _: Context) -> R
     let host = node.host();
     let copy_bytes = |&(group, exported): &(GroupId, u64)| {
         let own = host.group(group).filter(|own| !own.witness)?;
-        // Other groups report their sizes in any unit.
+        // Groups that are not ranges report their sizes in any unit.
         let factory = host.factories.machine_of(group, own.replica);
         let reported =
             node.sizes.of(group).filter(|_| factory.is_some_and(|name| name.starts_with(RANGE_FACTORY_PREFIX)));

@@ -19,17 +19,18 @@ type Split = Option<(GroupId, Index)>;
 /// How the spans of the existing and the restored groups meet.
 #[derive(Default)]
 pub(super) struct Spans {
-    /// For each group that shares keys, one with which it does.
+    /// For each group that shares keys, one of the groups with which it shares them.
     overlaps: BTreeMap<GroupId, GroupId>,
     /// For each factory, an existing group that cannot tell its keys now.
     unknown: BTreeMap<String, GroupId>,
-    /// The restored groups all of whose keys have existing owners.
+    /// The restored groups whose keys are all owned by existing groups.
     taken_over: BTreeSet<GroupId>,
 }
 
 impl Spans {
-    /// A range from a `backup` that checks its keys may share some with existing ones, if it loses only keys that have
-    /// owners: it yields all from the first of those on. Their rows must be the newer ones.
+    /// A range from a `backup` may overlap existing ranges, if the restored range checks its keys. That range yields
+    /// all its keys from the first shared key on, so all those keys must have owners. The owners' rows must be newer
+    /// than the restored rows.
     pub(super) fn new(census: &Census, restored: &BTreeMap<GroupId, Links>, backup: &BackupManifest) -> Self {
         let mut spans = Self::default();
         let mut all = Vec::from_iter(restored.iter().filter_map(|(group, links)| Some((*group, links.keys.as_ref()?))));
@@ -76,8 +77,8 @@ impl Spans {
         spans
     }
 
-    /// Finds the existing ranges that have keys of a restored one only because a recovery or a restore has taken them
-    /// back to before the backup. Each may have rows that are newer than the other's, so an operator must choose.
+    /// Finds the existing ranges that overlap a restored range only because a recovery or a restore has taken them back
+    /// to before the backup. Either range may have the newer rows, so an operator must choose.
     fn refuse_outdated(
         &mut self,
         census: &Census,
@@ -105,7 +106,7 @@ impl Spans {
         }
     }
 
-    /// Whether existing groups own all keys of this one.
+    /// Whether existing groups own all keys of `group`.
     pub(super) fn is_taken_over(&self, group: GroupId) -> bool {
         self.taken_over.contains(&group)
     }
@@ -129,7 +130,7 @@ fn is_renewed(census: &Census, backup: &BackupManifest, group: GroupId) -> bool 
     census.last_epoch(group) > export_of(backup, group).map_or(FIRST_EPOCH, |export| export.epoch)
 }
 
-/// The ranges that have begun an epoch since the backup, also those that are deleted by now.
+/// The ranges that have begun an epoch since the backup, including ranges that have since been deleted.
 fn renewed_ranges<'a>(census: &'a Census, backup: &'a BackupManifest) -> impl Iterator<Item = GroupId> + 'a {
     let deleted = backup.cluster.iter().flat_map(|cluster| &cluster.deleted);
     let ended = BTreeMap::from_iter(deleted.map(|it| (it.group, it.epoch)));
@@ -138,8 +139,8 @@ fn renewed_ranges<'a>(census: &'a Census, backup: &'a BackupManifest) -> impl It
     ranges.filter(move |group| is_renewed(census, backup, *group) && !had_ended(*group))
 }
 
-/// Whether `owner` has keys of the `restored` range by a line that the backup rules out. With `has_new_epoch`, it may
-/// have rows of a new epoch without having had one.
+/// Whether `owner` has keys of the `restored` range through a lineage that the backup rules out. With `has_new_epoch`,
+/// `owner` may have rows from a new epoch without having begun a new epoch itself.
 fn has_gone_back(
     census: &Census,
     backup: &BackupManifest,
@@ -153,12 +154,12 @@ fn has_gone_back(
     let existed = |group: GroupId, split: Split| {
         let was_allocated = backup.cluster.as_ref().is_some_and(|cluster| group < cluster.next_id);
         match split.and_then(|(parent, index)| Some((export(parent)?, index))) {
-            // A later epoch repeats the indexes of an earlier one.
+            // A later epoch repeats the indexes of an earlier epoch.
             Some((parent, index)) => index <= parent.index || (parent.epoch > FIRST_EPOCH && was_allocated),
             None => was_allocated,
         }
     };
-    // A merge leaves no record of a first incarnation.
+    // A merge leaves no record of a range that was in its first epoch.
     let is_lost =
         |record: &GroupRecord| !record.is_deleted() || (record.epoch == FIRST_EPOCH && record.factory.is_some());
     let line = line_of(census, owner);
@@ -195,9 +196,9 @@ pub(super) fn claims_any(range: &RangeDescriptor, keys: &RangeDescriptor) -> boo
         && keys.end.as_ref().is_none_or(|end| *end > range.start)
 }
 
-/// Whether a retired range might leave keys of a restored one without an owner. It revives if its first key is free and
-/// it is the later one, which no generation shows. The restored one then yields all keys from there on, also those
-/// beyond the other's end.
+/// Whether a retired range might leave keys of a restored range without an owner. The retired range revives if its
+/// first key is free and it is the later of the two ranges. No generation shows which range is later. The restored
+/// range then yields all keys from that first key on, including the keys beyond the revived range's end.
 fn would_cut_short(other: &RangeDescriptor, restored: &RangeDescriptor, gaps: &[OwnershipFault]) -> bool {
     let is_before = |key: &Vec<u8>, end: &Option<Vec<u8>>| end.as_ref().is_none_or(|end| key < end);
     let has_start = |gap: &OwnershipFault| {

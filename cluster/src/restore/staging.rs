@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - `import` is written last, once the export is durable and verified.
-//! - An export becomes a replica only if the catalog records its life, and at most once. It is removed when that
-//!   replica is durable, or when no restore can record its life any more.
+//! - An export becomes a replica only if the catalog records its epoch, and at most once. It is removed when that
+//!   replica is durable, or when no restore can record the export's epoch any more.
 
 use super::turn::{GroupTurn, is_restoring};
 use super::{GROUPS_AT_ONCE, REQUEST_TIMEOUT, RETRY_PAUSE, at_a_time};
@@ -32,7 +32,7 @@ const IMPORT: &str = "import";
 const MAGIC: &str = "longboat-import";
 const VERSION: u32 = 1;
 
-/// Writes a part of one of the [`FILES`] of the export that is to begin this life. A life has only one export, so a
+/// Writes a part of one of the [`FILES`] of the export that is to begin this epoch. An epoch has only one export, so a
 /// late or repeated part changes nothing.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Part {
@@ -48,7 +48,7 @@ impl Method for Part {
     type Reply = Result<()>;
 }
 
-/// Verifies the export that was written, and makes it durable. A witness needs none.
+/// Verifies the export that was written, and makes it durable. A witness needs no export.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Seal(pub(super) Import);
 
@@ -57,12 +57,13 @@ impl Method for Seal {
     type Reply = Result<()>;
 }
 
-/// Installs the staged exports whose lives the catalog records. Replies with those of the `awaited` lives that run
-/// here, once they have loaded their state.
+/// Installs the staged exports whose epochs the catalog records. The reply lists the `awaited` epochs that run here,
+/// once their replicas have loaded their state.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Install {
     pub(super) awaited: Vec<(GroupId, u64)>,
-    /// Whether to remove all other exports. Only the restore that has its turn may ask for that.
+    /// Whether to remove the staged exports whose epochs the catalog does not record. Only the restore that has its
+    /// turn may ask for that.
     pub(super) discards: bool,
 }
 
@@ -142,7 +143,7 @@ impl Area {
         Ok(names.into_iter().map(|name| self.dir.join(name)).collect())
     }
 
-    /// What a sealed export is to become. A corrupt file counts as none: the group then lacks this member.
+    /// What a sealed export is to become. A corrupt file counts as absent: the group then lacks this member.
     fn import(&self, dir: &Path) -> io::Result<Option<Import>> {
         let bytes = self.files(dir).read_bytes(IMPORT, FILE_BYTES_MAX)?;
         Ok(bytes.and_then(|bytes| envelope::decode(MAGIC, VERSION, &bytes).ok()).map(|(_, import)| import))
@@ -156,7 +157,7 @@ impl Area {
         self.disk.remove_dir_all(dir)
     }
 
-    /// Removes all exports, unless a restore has written since there were this many `writes`.
+    /// Removes all exports, unless a restore has written since the write counter had the value `writes`.
     fn clear(&self, writes: u64) -> io::Result<()> {
         let mut counts = self.activity.0.lock();
         if counts.writes == writes {
@@ -192,7 +193,7 @@ async fn install_and_start(
     }
     let mut running = Vec::new();
     for (group, history) in awaited {
-        // An earlier call may have failed to start it.
+        // An earlier call may have failed to start the replica.
         if node.host().hosted_replica(group).is_some_and(|own| own.history() == History(history)) {
             let _turn = GroupTurn::take(&node, group).await?;
             start(&node, group).await?;
@@ -225,7 +226,7 @@ async fn install(catalog: &Catalog, dir: PathBuf) -> Result<()> {
     };
     let Some(Import { group, .. }) = read().await? else { return Ok(()) };
     let _turn = GroupTurn::take(node, group).await?;
-    // Another task may have installed it meanwhile.
+    // Another task may have installed the export meanwhile.
     let Some(import) = read().await? else { return Ok(()) };
     let (history, replica) = (History(import.history), import.replica);
     let record = catalog.group(group, REQUEST_TIMEOUT).await?.filter(|record| !record.is_deleted());

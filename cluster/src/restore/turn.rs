@@ -1,6 +1,6 @@
 //! Lets one restore run at a time, and never during a cluster backup.
 //!
-//! A restore holds the catalog's lock as an operation. Operations share it, so each restore yields to those that
+//! A restore holds the catalog's lock as an operation. Operations share the lock, so each restore yields to those that
 //! precede it in the lock's queue. A rollback excludes the other operations too, since a merge would move its keys.
 
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, RETRY_PAUSE};
@@ -19,7 +19,7 @@ pub(crate) async fn take(node: &Node, catalog: &Catalog, kind: LockKind) -> Resu
     Ok(lock)
 }
 
-/// Fails once a restore that precedes `own` renews its lock. Waits for one that has died, until its lock expires.
+/// Fails once a restore that precedes `own` renews its lock. Waits for a restore that has died, until its lock expires.
 pub(crate) async fn yield_to_others(
     node: &Node,
     catalog: &Catalog,
@@ -43,7 +43,7 @@ pub(super) fn is_restoring(summary: &Summary) -> bool {
     summary.locks.iter().any(|lock| lock.holder.starts_with(HOLDER_PREFIX))
 }
 
-/// One task's hold on a group, whose replica on this host it retires or installs.
+/// One task's exclusive hold on a group, while the task retires or installs the group's replica on this host.
 pub(super) struct GroupTurn<'a>(&'a Node, GroupId);
 
 impl<'a> GroupTurn<'a> {

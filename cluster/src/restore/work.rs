@@ -31,7 +31,7 @@ pub(super) struct Work {
     pub(super) returning: Vec<GroupId>,
 }
 
-/// The group incarnations that a rollback replaces.
+/// The existing groups that a rollback replaces.
 #[derive(Default)]
 pub(super) struct Replaced {
     pub(super) groups: Vec<GroupId>,
@@ -42,7 +42,7 @@ pub(super) struct Replaced {
     /// The replicas of the replaced groups that factories manage.
     pub(super) leftovers: Vec<(HostId, GroupId, ReplicaId, GroupEpoch)>,
     members: BTreeMap<GroupId, Membership>,
-    /// The epoch after the last that each has used.
+    /// For each replaced group, the epoch after the last epoch that the group has used.
     ends: BTreeMap<GroupId, GroupEpoch>,
     hosts: BTreeSet<HostId>,
     /// See [`Rollback::on_disk`].
@@ -117,7 +117,7 @@ impl Work {
         let new = selected.iter().zip(&headers).filter(|(one, _)| one.is_new());
         let keys = Vec::from_iter(new.filter_map(|(one, header)| Some((one.export.group, header.links.keys.clone()?))));
         let plan = |census: &Census| {
-            // The backup need not be intact in what is not restored.
+            // Damage to the exports that are not restored does not fail the restore.
             let lineage = (!dir.is_plain()).then_some(|exports: &[BackupGroup]| {
                 let read = |export: &BackupGroup| dir.lineage(export.name()).ok().map(|it| (export.group, it));
                 let Ok(found) = dir.read_all(exports, |_| 0, |export| Ok::<_, Infallible>(read(export)));
@@ -154,7 +154,8 @@ impl Work {
         needs
     }
 
-    /// The catalog's record of this rollback, with the children that its groups had. `None` while one of them splits.
+    /// The catalog's record of this rollback, with the children that its groups had. `None` while one of those groups
+    /// splits.
     pub(super) fn rollback(&self, token: u64) -> Option<(Rollback, Vec<GroupId>)> {
         let Replaced { ends, hosts, on_disk, records: known, .. } = &self.replaced;
         let (mut records, mut ended) = (Vec::from_iter(self.plans.iter().flat_map(Planned::records)), ends.clone());
@@ -173,8 +174,9 @@ impl Work {
     }
 }
 
-/// The groups of the backup that the cluster which was founded from it still awaits. Not those that it has deleted
-/// or recovered since. Fails if one was imported and is missing, since a volume may have its later writes.
+/// The backup's groups that a cluster founded from the backup still awaits. Groups that the cluster has since deleted
+/// or recovered are left out. Fails if an imported group is missing, because a volume may have that group's later
+/// writes.
 pub(super) fn unfinished(planner: &Planner<'_>) -> Result<BTreeSet<GroupId>> {
     let Planner { manifest, census, .. } = planner;
     let is_awaited = |group: &GroupId| {
@@ -197,8 +199,9 @@ fn read_header(dir: &BackupDir, export: &BackupGroup) -> Result<Header> {
     Ok(Header { links: Links::new(&lineage, keys), meta: reader.header().meta.clone() })
 }
 
-/// The remedy for a conflict with a descendant is to delete it. So that is reported only if the plan would succeed
-/// without such descendants, and otherwise the refusal that would remain.
+/// Chooses the refusal to report. The remedy for a conflict with a descendant is to delete the descendant. So such a
+/// conflict is reported only if the plan would succeed without those descendants. Otherwise the refusal that would
+/// remain is reported.
 fn refusal_to_report(
     first: OnlineRestoreError,
     mut census: Census,

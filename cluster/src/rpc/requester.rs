@@ -25,7 +25,7 @@ pub trait Roster: Send + Sync {
     fn hosts(&self) -> BTreeSet<HostId>;
     /// The feature level of a host's build, or `None` if it is not connected.
     fn peer_level(&self, host: HostId) -> Option<u32>;
-    /// The cluster's finalized feature level, or a lower one.
+    /// The cluster's finalized feature level, or a lower level.
     fn finalized_level(&self) -> u32;
     /// The cluster's losses.
     fn losses(&self) -> Losses;
@@ -100,7 +100,8 @@ impl Requester {
         self.roster()?.isolation()
     }
 
-    /// What a timeout adds to its text if an external client reaches only some hosts. Health cannot see that.
+    /// What a timeout adds to its text if an external client reaches only some hosts. The health check cannot detect
+    /// that condition.
     pub fn unreached(&self) -> String {
         let hosts = self.roster().map(|roster| roster.unreached()).unwrap_or_default();
         if hosts.is_empty() { String::new() } else { format!("; this client cannot reach {}", hosts.join(", ")) }
@@ -117,7 +118,7 @@ impl Requester {
         self.awaited_seeds().is_some_and(|seeds| !seeds.may_be_first)
     }
 
-    /// The hosts that may have replicas: those that discovery knows or that share a group with this one, unless they
+    /// The hosts that may have replicas: those that discovery knows or that share a group with this host, unless they
     /// are retired or a recovery has declared them lost.
     pub fn hosts(&self) -> BTreeSet<HostId> {
         let (own, directory) = match &self.side {
@@ -148,7 +149,7 @@ impl Requester {
         }
     }
 
-    /// The time on its clock.
+    /// The time on the requester's clock.
     pub fn now(&self) -> Time {
         self.calls.clock().now()
     }

@@ -20,7 +20,8 @@ use std::time::Duration;
 const GENERATION_LEVEL: u32 = 5;
 /// The pause before another attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// How long a member's host may take to answer a check, and how long another host may.
+/// How long a host may take to answer a check. The first limit is for a member's host, and the second is for any other
+/// host.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 const OTHER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -96,7 +97,7 @@ async fn attempt_split(
     let SplitRequest { child, machine_type, argument, .. } = request;
     let (machine_type, argument) = (machine_type.clone(), Bytes::clone(argument));
     let nonce = crate::nonce::draw(parent);
-    // Built after the check, which makes the stores of all reachable hosts known.
+    // The members are built after the check, which makes the stores of all reachable hosts known.
     let first_members = child_members(parent, &members)?;
     let generation_max = request.generation_max.filter(|_| parent.host.finalized_level() >= GENERATION_LEVEL);
     let begin = SplitBegin { child: *child, machine_type, argument, members: first_members, nonce, generation_max };
@@ -128,14 +129,14 @@ fn child_members(parent: &GroupShared, current: &Membership) -> Result<Membershi
             false => host.stores.store_of(parent.group, parent.epoch(), *replica, *member),
         };
     }
-    // Checked last, so that a store that changes meanwhile is not recorded.
+    // Fences are checked last, so that a store that changes meanwhile is not recorded.
     match host.stores.fenced(parent.group, parent.epoch(), current).first() {
         Some(&replica) => Err(refused(SplitError::Fenced(replica))),
         None => Ok(members),
     }
 }
 
-/// Asks the members' hosts whether they can create the child, and all others whether they know its ID. A majority
+/// Asks the members' hosts whether they can create the child, and all other hosts whether they know its ID. A majority
 /// of the voters must answer.
 async fn check_hosts(
     parent: &GroupShared,

@@ -1,7 +1,7 @@
 //! Records a split in the catalog: its intent before, and its outcome after.
 //!
-//! Invariant: the parent's record is read after the intent is committed. A restore records its incarnation before its
-//! last look at the intents, so either it waits for this split, or this split is refused.
+//! Invariant: the parent's record is read after the intent is committed. A restore records its new epoch before its
+//! last look at the intents, so either the restore waits for this split, or this split is refused.
 
 use super::forward::{find_parent, forward, split_group};
 use super::propose::{UnknownOnDrop, start};
@@ -99,9 +99,8 @@ enum Parent {
     Remote(HostId),
 }
 
-/// Finds a replica of the parent, and refuses a replica whose incarnation the catalog knows to have ended. Such a
-/// replica may serve until its host has compared it with the catalog, and its child would share keys with the later
-/// incarnation.
+/// Finds a replica of the parent, and refuses a replica whose epoch the catalog knows to have ended. Such a replica may
+/// serve until its host has compared it with the catalog, and its child would share keys with the later epoch.
 async fn current_parent(
     node: &Arc<Node>,
     catalog: &Catalog,
@@ -109,7 +108,7 @@ async fn current_parent(
     deadline: Time,
 ) -> Result<Parent, RequestError> {
     let rpc = node.rpc();
-    // Before the record, since the end of a rollback changes that.
+    // The rollback is read before the parent's record, because the end of a rollback changes that record.
     let rollback = catalog.rollback(rpc.until(deadline) / 2).await.map_err(refusal)?;
     if rollback.is_some_and(|rollback| rollback.ended.contains_key(&parent)) {
         return Err(RequestError::Superseded);
@@ -131,8 +130,8 @@ async fn current_parent(
     if epoch < latest { Err(RequestError::Superseded) } else { Ok(found) }
 }
 
-/// The voters that the parent, and so its child, must regain if the catalog has yet to hear of the parent's new epoch.
-/// The catalog may hear of the child first.
+/// The number of voters that the parent must regain, if the catalog has not heard of the parent's new epoch yet. The
+/// child must regain the same number, and the catalog may hear of the child first.
 async fn unreported_regrowth(node: &Arc<Node>, catalog: &Catalog, parent: GroupId, timeout: Duration) -> Option<u8> {
     let (epoch, voters) = match splittable(node.host(), parent) {
         Some(own) => (own.epoch(), own.membership().voters.len()),
@@ -148,7 +147,7 @@ async fn unreported_regrowth(node: &Arc<Node>, catalog: &Catalog, parent: GroupI
     record.former_voters().filter(|former| record.epoch < epoch && voters < usize::from(*former))
 }
 
-/// Learns of any catalog from a host of the parent. The silence of other hosts does not show that there is none.
+/// Learns of any catalog from a host of the parent. The silence of other hosts does not show that there is no catalog.
 async fn ask_for_catalog(node: &Arc<Node>, parent: GroupId, deadline: Time) -> Result<(), RequestError> {
     let rpc = node.rpc();
     let host = find_parent(rpc, parent, rpc.until(deadline)).await?;

@@ -74,8 +74,8 @@ pub(super) fn splittable(host: &HostShared, parent: GroupId) -> Option<Arc<Group
     host.group(parent).filter(|shared| !shared.witness && !shared.is_stopping() && is_member(shared))
 }
 
-/// Resolves to whether a majority of the hosts of a child's first `voters` have its tombstone. A majority had none
-/// before the split, so at least one is the child's own.
+/// Resolves to whether a majority of the hosts of a child's first `voters` have its tombstone. A majority had no such
+/// tombstone before the split, so at least one tombstone belongs to the child.
 pub(crate) fn is_child_removed(
     host: &HostShared,
     child: GroupId,

@@ -1,8 +1,8 @@
 //! The changes that a host keeps in memory for the cursors of all its replicas, and the optional limit on their sum.
 //!
-//! Invariants: a host only proposes an expiry, so all replicas of the group expire the cursor at the same index. It
-//! counts only replicas that have passed a read barrier: one that is behind has changes that were acknowledged long
-//! ago.
+//! Invariants: a host only proposes an expiry, so all replicas of the group expire the cursor at the same index. A host
+//! counts only replicas that have passed a read barrier: a replica that is behind has changes that were acknowledged
+//! long ago.
 
 use super::service;
 use crate::{ClusterError, Node};
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The cursors of a host's replicas at one moment.
 #[derive(Debug, Default)]
 pub struct Backlogs {
-    /// The size of the changes in memory. The cursors of one group share theirs.
+    /// The size of the changes in memory. The cursors of one group share their changes.
     pub bytes: u64,
     /// The cursors, with the most lag first.
     cursors: Vec<(GroupId, CursorInfo)>,
@@ -80,8 +80,8 @@ impl Backlogs {
 
     /// The cursors whose expiry brings the backlogs down to `bytes_max`.
     ///
-    /// A watch has a cursor of one name in each of its ranges, and fails if any expires. So the names that have
-    /// failed already go first, and then the name with the most lag in all groups.
+    /// A watch has a cursor with the same name in each of its ranges, and fails if any of those cursors expires. So the
+    /// names that have failed already go first, and then the name with the most lag in all groups.
     fn excess(&self, bytes_max: u64) -> Vec<&(GroupId, CursorInfo)> {
         let (mut totals, mut lags) = (BTreeMap::<&str, u64>::new(), BTreeMap::<GroupId, Vec<u64>>::new());
         let mut ranked = Vec::from_iter(self.cursors.iter().filter(|(_, cursor)| cursor.lag_bytes > 0));

@@ -1,7 +1,7 @@
 //! `ChangeStream`: turns pages from one or more groups into a sequence of typed changes.
 //!
 //! Invariants: a group's changes are yielded in order and once each, unless a `Gap` says otherwise. A child's changes
-//! come after the split that created it, and are acknowledged after it.
+//! come after the split that created it, and are acknowledged after that split.
 
 use super::{Cursor, CursorCall, Gap, StreamError};
 use bytes::Bytes;
@@ -71,7 +71,7 @@ struct Feed {
     last_split: StreamPosition,
     /// The position that the cursor is known to have reached. Shared with acknowledgements in flight.
     acked: Arc<Mutex<StreamPosition>>,
-    /// A child of which this stream has seen neither the split nor a replica.
+    /// Whether the group is a child, and this stream has seen neither its split nor a replica of it.
     is_resumed: bool,
 }
 
@@ -133,11 +133,12 @@ impl Feed {
     fn failed(&mut self, error: &StreamError) {
         (self.state, self.yielded) = match error {
             StreamError::Timeout { .. } => (State::Idle, self.yielded),
-            // Opened again, to learn of splits within the gap.
+            // The cursor is opened again, to learn of splits within the gap.
             StreamError::Gap(Gap { resume: Some(_), .. }) => (State::Idle, None),
-            // The changes before it can still be acknowledged.
+            // The changes before the error can still be acknowledged.
             StreamError::Decode { .. } | StreamError::Closed => (State::Ended, self.yielded),
-            // The group may return, and repeat its changes. Its child's must not be acknowledged without them.
+            // The group may return, and repeat its changes. The child's changes must not be acknowledged without the
+            // group's changes.
             StreamError::UnknownGroup(_) if self.last_split > *self.acked.lock() && self.cursor.remains().is_none() => {
                 (State::Ended, self.yielded)
             }
@@ -284,8 +285,8 @@ impl<C: Codec> ChangeStream<C> {
         Ok(change)
     }
 
-    /// Follows the children of a feed's group, if that was deleted. Ends the feed and returns true if the cursor had
-    /// consumed the group before this stream got to it.
+    /// Follows the children of a feed's group, if the group was deleted. Ends the feed and returns true if the cursor
+    /// had consumed the group before this stream got to it.
     fn pass_deleted(&mut self, at: usize) -> bool {
         let feed = &self.feeds[at];
         let Some(remains) = feed.cursor.remains() else { return false };

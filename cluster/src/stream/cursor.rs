@@ -38,7 +38,7 @@ pub struct Cursor {
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     generation: StreamPosition,
-    /// A position that it has reached.
+    /// A position that the cursor has reached.
     position: StreamPosition,
 }
 
@@ -226,7 +226,7 @@ impl Cursor {
         Ok(page)
     }
 
-    /// Remembers a cursor, unless it has replaced the one that the handle stands for.
+    /// Remembers a cursor, unless it has replaced the cursor that the handle stands for.
     fn note(&self, found: Seen) {
         let mut seen = self.seen.lock();
         let seen = seen.get_or_insert(found);

@@ -48,7 +48,7 @@ struct Attempts {
 struct Pass {
     /// The hosts that have no replica.
     denials: usize,
-    /// Whether any host has one.
+    /// Whether any host has a replica.
     is_found: bool,
     remains: Option<Remains>,
 }
@@ -165,7 +165,7 @@ impl Route {
     async fn prepare(&self, attempts: &mut Attempts) -> Result<(Vec<CursorInfo>, StreamPosition), StreamError> {
         let accept = |response| match response {
             Response::Prepared(cursors, fence) => Some(Ok((cursors, fence))),
-            // Release 0.1.4 answers so below feature level 2.
+            // Release 0.1.4 gives this response below feature level 2.
             Response::Cursors(_) => Some(Err(StreamError::NotFinalized)),
             _ => None,
         };
@@ -299,7 +299,8 @@ impl Route {
         self.rpc.until(attempts.deadline)
     }
 
-    /// The host that responded last, then this one, then the others in an order that spreads the groups over them.
+    /// The host that responded last, then this host, then the remaining hosts in an order that spreads the groups over
+    /// them.
     fn candidates(&self) -> Vec<HostId> {
         let (hint, local) = (*self.hint.lock(), self.rpc.local_id());
         let mut hosts = Vec::from_iter(self.rpc.hosts());

@@ -107,7 +107,7 @@ pub(super) async fn update(
         Update::Create { .. } | Update::CreateOnce { .. } => {
             shared.enqueue_control(ControlKind::Cursor, &entry, deadline)
         }
-        // All others release changes, which take space in snapshots.
+        // All other cursor updates release changes, which take space in snapshots.
         _ => shared.enqueue_control_deletion(ControlKind::Cursor, &entry, deadline),
     }?
     .await

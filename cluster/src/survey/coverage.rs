@@ -1,8 +1,8 @@
 //! Whether a survey is complete, and which hosts may hide what it lacks.
 //!
 //! The catalog lists the groups of the hosts that have registered with it, unless they start groups by hand. Those
-//! hosts hide exactly the listed groups that no other host has shown. For any other host it is a matter of numbers:
-//! enough silent ones can hold a whole group.
+//! hosts hide exactly the listed groups that no other host has shown. For unregistered hosts only their number counts:
+//! enough silent hosts can hold a whole group.
 
 use super::Survey;
 use crate::catalog::GroupState;
@@ -38,12 +38,13 @@ pub struct Coverage {
     pub unanswered: Vec<HostId>,
 }
 
-/// On how many hosts a group that no catalog lists is assumed to have a replica.
+/// The number of hosts on which a group is assumed to have a replica, if no catalog lists the group.
 #[derive(Clone, Copy)]
 pub(crate) enum Copies {
-    /// On as many as the smallest group that was found has members, less those that are known to be lost.
+    /// As many hosts as the smallest surveyed group has members, minus the members that are known to be lost.
     Members { lost: usize },
-    /// Only on a quorum, of at most two. A host that is a member of no group that was found may have any.
+    /// Only as many hosts as a quorum, and at most two. A host that is a member of no surveyed group may have any
+    /// group.
     Quorum,
 }
 
@@ -60,25 +61,27 @@ impl Survey {
         asked.filter(|host| self.ready(*host).is_none() && !self.departures.has_left(*host)).collect()
     }
 
-    /// The silent hosts that may have a group which the survey lacks. It is complete if there are none.
+    /// The silent hosts that may have a group which the survey lacks. The survey is complete if there are no such
+    /// hosts.
     pub(crate) fn hiding(&self, copies: Copies) -> BTreeSet<HostId> {
         self.hiding_among(&self.silent(), copies)
     }
 
-    /// Whether it would be complete even if the hosts that have no address were merely silent.
+    /// Whether the survey would be complete even if the hosts that have no address were merely silent.
     pub(crate) fn has_all_groups(&self, copies: Copies) -> bool {
         let unheard = self.silent().into_iter().chain(self.coverage().unanswered);
         self.awaited_seeds.is_none() && self.hiding_among(&unheard.collect(), copies).is_empty()
     }
 
-    /// Whether it would be complete even if the members' hosts that have left, or have no address, were merely silent.
+    /// Whether the survey would be complete even if the members' hosts that have left, or have no address, were merely
+    /// silent.
     pub(crate) fn is_conclusive(&self, copies: Copies) -> bool {
         let unheard = self.member_hosts().into_iter().filter(|host| self.ready(*host).is_none());
         self.hiding_among(&unheard.chain(self.silent()).collect(), copies).is_empty()
     }
 
-    /// The hosts that may have lost a whole group, which only the unavailable catalog would miss. One that still has a
-    /// replica of the catalog is the least likely to have been wiped.
+    /// The hosts that may have lost a whole group, which only the unavailable catalog could reveal. A host that still
+    /// has a replica of the catalog is the least likely to have been wiped.
     pub(crate) fn unconfirmed(&self) -> BTreeSet<HostId> {
         let is_asked =
             |host: &HostId| self.listing.access == CatalogAccess::Unavailable && !self.departures.has_left(*host);

@@ -1,4 +1,4 @@
-//! The ways in which a group differs from the policy. Health prints them, and the controller works them off.
+//! The ways in which a group differs from the policy. Health prints them, and the controller resolves them.
 
 use super::{BrokenLink, Fault, Survey};
 use longboat_engine::Problem;
@@ -75,7 +75,7 @@ pub(crate) enum Difference {
 }
 
 impl Difference {
-    /// Whether it costs no redundancy that the group has had.
+    /// Whether the difference leaves the group with all the redundancy that it had.
     pub(crate) fn is_warning(self) -> bool {
         match self {
             Self::Crowded { is_lost, is_fatal } => !(is_lost && is_fatal),
@@ -83,12 +83,13 @@ impl Difference {
         }
     }
 
-    /// Whether it is a change that has begun. A survey cannot tell how long ago.
+    /// Whether the difference is a change that has begun. A survey cannot tell how long ago the change began.
     pub(crate) fn is_unfinished(self) -> bool {
         matches!(self, Self::Creating | Self::Deleting | Self::Joining(_) | Self::Joint)
     }
 
-    /// The host, if it answers and has failed to run its member. The controller gives that up after the repair delay.
+    /// The host, if it answers and has failed to run its member. The controller gives the member up after the repair
+    /// delay.
     pub(crate) fn failing_host(self) -> Option<HostId> {
         if let Self::Failed(host, _) | Self::Absent(host) = self { Some(host) } else { None }
     }
@@ -126,7 +127,7 @@ impl Difference {
         }
     }
 
-    /// Why its host does not answer, if that responds.
+    /// Why the host in this difference gives no answer, although the host responds.
     fn link_fault(self, survey: &Survey) -> Option<&LinkFault> {
         if let Self::Unanswered(host) = self { survey.link_faults.get(&host) } else { None }
     }
@@ -135,7 +136,7 @@ impl Difference {
         if let Self::Cut(from, to) = self { survey.mesh.broken_between(from, to) } else { None }
     }
 
-    /// How to get an answer from its host, if that responds.
+    /// The remedy for the host in this difference, if the host responds but gives no answer.
     pub(crate) fn link_remedy(self, survey: &Survey) -> Option<String> {
         let fault = self.link_fault(survey).map(|fault| fault.remedy().to_owned());
         fault.or_else(|| self.broken_link(survey).map(BrokenLink::remedy))

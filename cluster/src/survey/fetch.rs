@@ -1,4 +1,4 @@
-//! Gets the whole report of one host, directly or through another.
+//! Gets the whole report of one host, directly or through another host.
 
 use super::Scope;
 use super::report::{Describe, Report};
@@ -13,7 +13,7 @@ use std::time::Duration;
 /// The pause before a host is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Asks a host for a page of the report of another, which the caller cannot reach.
+/// Asks a host to fetch a page of the report of a third host, which the caller cannot reach.
 #[derive(Serialize, Deserialize)]
 struct Relay {
     to: HostId,

@@ -136,7 +136,7 @@ impl Sighting<'_> {
         is_displaced(self.row.replica, &self.shape.members, &self.shape.fenced, serving)
     }
 
-    /// Whether it knows no members, because it is still joining or is corrupt.
+    /// Whether the replica knows no members, because it is still joining or is corrupt.
     pub(super) fn is_blank(&self) -> bool {
         self.shape.members.hosts.is_empty()
     }
@@ -146,20 +146,21 @@ impl Sighting<'_> {
 pub(crate) struct Judged<'a> {
     pub(crate) group: GroupId,
     pub(crate) condition: Condition,
-    /// Sorted.
+    /// The group's differences from the policy, sorted.
     pub(crate) differences: Vec<Difference>,
     pub(crate) members: Vec<MemberView>,
-    /// All its replicas.
+    /// All replicas of the group.
     pub(crate) sightings: &'a [Sighting<'a>],
     /// The replica with the newest membership, unless all are blank.
     pub(crate) newest: Option<Sighting<'a>>,
     leader: Option<Sighting<'a>>,
-    /// A voter that has a quorum although the fences of others leave none. Only its own fences count then.
+    /// A voter that has a quorum, although the fences of the other replicas would leave no quorum. Only this voter's
+    /// fences count then.
     arbiter: Option<Sighting<'a>>,
 }
 
 impl<'a> Judged<'a> {
-    /// `sightings` are the group's replicas, and `expected` is what the catalog says of it.
+    /// `sightings` are the group's replicas, and `expected` is what the catalog says of the group.
     pub(super) fn new(
         survey: &Survey,
         group: GroupId,
@@ -211,17 +212,17 @@ impl<'a> Judged<'a> {
         self.newest.or(self.sightings.last().copied()).map(|newest| newest.row.epoch())
     }
 
-    /// The factory that manages any of its replicas.
+    /// The factory that manages any of the group's replicas.
     pub(crate) fn machine(&self) -> Option<&'a str> {
         self.sightings.iter().find_map(|sighting| sighting.shape.machine.as_deref())
     }
 
-    /// Whether it is the catalog, or a former one.
+    /// Whether the group is the catalog, or a former catalog.
     pub(crate) fn is_catalog(&self) -> bool {
         self.sightings.iter().any(|sighting| sighting.shape.is_catalog())
     }
 
-    /// The replicas that know members, but are none.
+    /// The replicas that know a membership, but are not members of the group.
     pub(crate) fn outsiders(&self) -> impl Iterator<Item = &'a Sighting<'a>> + '_ {
         self.sightings.iter().filter(|sighting| !self.is_member(sighting) && !sighting.is_blank())
     }
@@ -233,8 +234,8 @@ impl<'a> Judged<'a> {
             && (sighting.may_be_only_copy() || is_displaced() || self.has_diverged(sighting))
     }
 
-    /// Whether a replica has applied a change that the newest membership lacks. One of the two has begun the group
-    /// anew.
+    /// Whether a replica has applied a change that the newest membership lacks. Either that replica or the members have
+    /// begun the group anew.
     fn has_diverged(&self, Sighting { row, shape, .. }: &Sighting<'_>) -> bool {
         let has_changed = !row.change_id.is_zero() && !shape.is_catalog();
         has_changed
@@ -244,13 +245,14 @@ impl<'a> Judged<'a> {
             })
     }
 
-    /// Whether it is a former member of the newest epoch.
+    /// Whether the replica is a former member of the newest epoch.
     pub(super) fn has_removed(&self, Sighting { row, .. }: &Sighting<'_>) -> bool {
         Some(row.epoch()) == self.epoch()
             && self.membership().is_some_and(|members| members.removed.contains(&row.replica))
     }
 
-    /// Whether it leads a quorum that needs no member. Former members have one only if they have begun the group anew.
+    /// Whether `leader` leads a quorum that needs no current member. Former members have such a quorum only if they
+    /// have begun the group anew.
     fn leads_outsiders(&self, leader: &Sighting<'_>) -> bool {
         let follows = |s: &&Sighting<'_>| s.runs() && s.row.term == leader.row.term && self.has_removed(s);
         leader.leads()
@@ -258,7 +260,7 @@ impl<'a> Judged<'a> {
             && !is_blocked(&leader.shape.members, |id| self.outsiders().filter(follows).all(|s| s.row.replica != id))
     }
 
-    /// What to make of a replica that is not a member.
+    /// The difference to report for a replica that is not a member.
     pub(crate) fn outsider_difference(&self, outsider: &Sighting<'_>) -> Difference {
         let Sighting { host, row, shape } = *outsider;
         let is_shared = |host| self.members.iter().any(|member| member.host == host);
@@ -285,9 +287,10 @@ impl<'a> Judged<'a> {
         self.members.iter().filter(|m| m.condition == MemberCondition::Absent).map(|m| (m.host, m.replica))
     }
 
-    /// Whether another member ignores it.
+    /// Whether another member ignores `replica`.
     pub(super) fn is_fenced(&self, replica: ReplicaId) -> bool {
-        // The arbiter's followers count too. Of two that have fenced each other, the lower ID stays.
+        // The arbiter's followers count too. If two replicas have fenced each other, the replica with the lower ID
+        // stays.
         let counts = |s: &Sighting<'_>| {
             let Some(arbiter) = &self.arbiter else { return true };
             let follows = !self.ignores(s, arbiter) && !self.ignores(arbiter, s);
@@ -346,13 +349,13 @@ impl<'a> Judged<'a> {
         running().filter(has_quorum).max_by_key(|s| (s.leads(), s.row.term)).copied()
     }
 
-    /// Whether it is being deleted, or is being created or split off and lacks a leader or a member so far.
+    /// Whether the group is being deleted, or is being created or split off and lacks a leader or a member so far.
     pub(crate) fn is_forming_or_ending(&self) -> bool {
         let is_whole = self.leader.is_some() && self.members.iter().all(|it| it.condition == MemberCondition::Running);
         self.condition == Condition::Changing && (!is_whole || self.differences.contains(&Difference::Deleting))
     }
 
-    /// Whether it may need the state of a replica that is not a member.
+    /// Whether the group may need the state of a replica that is not a member.
     pub(crate) fn is_fragile(&self) -> bool {
         self.condition != Condition::Changing && !self.has_state_everywhere()
     }
@@ -365,8 +368,8 @@ impl<'a> Judged<'a> {
         self.held().filter(ails).map(|s| s.host)
     }
 
-    /// Whether it has a leader, and no member that runs lacks its state. Otherwise a former member may have the only
-    /// copy.
+    /// Whether the group has a leader, and no member that runs lacks its state. Otherwise a former member may have the
+    /// only copy.
     fn has_state_everywhere(&self) -> bool {
         let lacks_state = |member: &MemberView| {
             matches!(member.problem, Some(Problem::StateLost | Problem::MachineStalled | Problem::SingleCopy))
@@ -395,7 +398,7 @@ impl<'a> Judged<'a> {
     fn member(&self, survey: &Survey, membership: &Membership, replica: ReplicaId) -> MemberView {
         let (host, store) = (membership.hosts[&replica].host, recorded_store(membership, replica));
         let row = self.sightings.iter().find(|s| s.row.replica == replica && self.is_member(s)).map(|s| s.row);
-        // A peer that has yet to meet a host's new store takes the members of that store for fenced.
+        // A peer that has yet to meet a host's new store treats the members on that store as fenced.
         let is_lost =
             |report: &Report| store.map_or_else(|| self.is_fenced(replica), |store| store != report.facts.store);
         let condition = match (survey.report(host), row) {
@@ -474,7 +477,7 @@ impl<'a> Judged<'a> {
         condition
     }
 
-    /// Adds the other differences to the members that do not run.
+    /// Adds the group's remaining differences, beyond the members that do not run.
     fn compare(
         &self,
         survey: &Survey,
@@ -495,7 +498,8 @@ impl<'a> Judged<'a> {
             broken.map(|link| Difference::Cut(link.from, link.to))
         };
         let Some(leader) = self.leader.filter(|leader| leader.row.problem != Some(Problem::NoQuorum)) else {
-            // A member whose disk hangs cannot vote, and the others take it for unreachable. Its host has a finding.
+            // A member whose disk hangs cannot vote, and the other members consider it unreachable. Its host has a
+            // finding.
             let mut reports = running().filter_map(|member| survey.report(member.host));
             let awaits_disk = reports.any(|it| it.facts.health == HostHealth::Unfit(HealthCause::DiskStalled));
             let isolated = || reporting(&[Problem::NoQuorum]).filter(|_| !awaits_disk);
@@ -546,14 +550,15 @@ pub(crate) fn recorded_store(membership: &Membership, replica: ReplicaId) -> Opt
     Some(membership.hosts.get(&replica)?.store).filter(|store| !store.is_zero() && *store != STORE_NOT_KNOWN)
 }
 
-/// Whether a replica has fenced every quorum of the voters that it knows. They may have begun the group anew.
+/// Whether a replica has fenced every quorum of the voters that it knows. Those voters may have begun the group anew.
 pub(crate) fn may_be_only_copy(own: ReplicaId, members: &Membership, fenced: &[ReplicaId]) -> bool {
     let is_unnamed = |id| members.hosts.get(id).is_some_and(|member| member.store.is_zero());
     let anew = members.voters.iter().filter(|id| fenced.contains(id) && is_unnamed(*id)).count();
     members.is_voter(own) && !members.is_witness(own) && anew > members.voters.len() / 2
 }
 
-/// Whether the members `serving`, of the same epoch as a voter that knows `members`, may have begun its group anew.
+/// Whether the `serving` members may have begun the group anew. They are compared with a voter of the same epoch, which
+/// knows `members`.
 ///
 /// Members that were repaired one by one have other IDs. `create_group` gives the same IDs again, and records other
 /// stores.
@@ -567,7 +572,7 @@ pub(crate) fn have_other_stores(one: &Membership, other: &Membership) -> bool {
     one.hosts.keys().any(|id| recorded_store(one, *id).zip(recorded_store(other, *id)).is_some_and(|(a, b)| a != b))
 }
 
-/// Whether membership changes can lead from `earlier` to `later`. They forget no ID, and undo no removal.
+/// Whether membership changes can lead from `earlier` to `later`. Such changes forget no ID, and undo no removal.
 pub(crate) fn may_precede(earlier: &Membership, later: &Membership) -> bool {
     earlier.removed.is_subset(&later.removed)
         && earlier.hosts.keys().all(|id| later.contains(*id) || later.removed.contains(id))

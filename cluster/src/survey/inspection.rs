@@ -1,6 +1,6 @@
 //! The survey of one group, which placement takes. It is one call per host, however many groups there are.
 //!
-//! The call is that of the placement service, whose reply adds what a host remembers of the group.
+//! The call goes to the placement service, whose reply adds what a host remembers of the group.
 
 use super::report::Row;
 use super::{Judged, Report, Survey};
@@ -58,7 +58,7 @@ pub(crate) struct Inspection {
     pub(crate) deleted: Option<DeletedGroup>,
     /// A split is about to create a group with this ID.
     pub(crate) is_reserved: bool,
-    /// Why it would refuse a new replica, even if it had none.
+    /// Why the host would refuse a new replica, even if the host had no replica of the group.
     pub(crate) refusal: Option<PlacementError>,
 }
 
@@ -91,7 +91,7 @@ impl Survey {
         self.inspections().filter_map(|(host, inspection)| Some((host, inspection.replica.as_ref()?)))
     }
 
-    /// Why the other hosts have not answered.
+    /// Why each host without an answer has not answered.
     pub(crate) fn failures(&self) -> impl Iterator<Item = PlacementError> {
         self.reports.keys().filter_map(|host| self.inspection(*host).err())
     }
@@ -108,7 +108,7 @@ impl Survey {
         self.judge_with(leader, |judged| judged.is_fenced(member))
     }
 
-    /// Judges the incarnation of the group that has this leader.
+    /// Judges the epoch of the group that has this leader.
     fn judge_with<T>(&self, leader: &HostedReplica, read: impl FnOnce(&Judged<'_>) -> T) -> T {
         let mut sightings = Vec::from_iter(self.sightings());
         sightings.retain(|it| it.is_blank() || Relation::of(it.row.history(), leader.history()) == Relation::Same);

@@ -11,14 +11,14 @@ use longboat_engine::{Problem, ReplicaRole, STORE_NOT_KNOWN};
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Where the replicas are, and what is wrong with that.
+/// Where the replicas are, and what is wrong with their placement.
 #[derive(Default)]
 pub(crate) struct Arrangement {
     /// The hosts, and the application's groups.
     pub(crate) layout: Layout,
     /// The catalog's own group, if a replica was found.
     pub(crate) catalog: Option<(GroupId, GroupLayout)>,
-    /// The differences of the groups that have any.
+    /// The differences from the policy, for each group that has any.
     pub(crate) differences: BTreeMap<GroupId, Vec<Difference>>,
     /// The members that count as lost, but that their hosts may still start: by hand, or once they have learned of a
     /// split.
@@ -27,11 +27,11 @@ pub(crate) struct Arrangement {
     pub(crate) leftovers: Vec<(GroupId, ReplicaId)>,
     /// The groups that the catalog lists and whose members no replica knows, with their recorded hosts.
     pub(crate) missing: BTreeMap<GroupId, Vec<HostId>>,
-    /// For each host that answers, a group with writes that only it may have, perhaps in another directory.
+    /// For each host that answers, a group with writes that only this host may have, perhaps in another directory.
     pub(crate) only_copies: BTreeMap<HostId, GroupId>,
     /// The members without which a quorum may have begun their group anew.
     pub(crate) outvoted: BTreeSet<(HostId, GroupId)>,
-    /// The hosts that any running member's membership names, even if that is stale.
+    /// The hosts that any running member's membership names, even if the membership is stale.
     pub(crate) named: BTreeSet<HostId>,
 }
 
@@ -52,8 +52,8 @@ impl Survey {
         }
     }
 
-    /// Whether a host has no factory, while three others have. One that does not answer counts as having one, so that a
-    /// restart moves nothing.
+    /// Whether a host has no factory, while three other hosts have a factory. A host that does not answer counts as
+    /// having a factory, so that a restart moves nothing.
     pub(super) fn is_front_end(&self, host: HostId) -> bool {
         let has_none = |host| self.ready(host).is_some_and(|report| report.setup.machines.is_empty());
         let may_store = |host: &HostId| {
@@ -68,7 +68,7 @@ impl Survey {
         self.ready(host).filter(|report| !report.facts.is_leaving)
     }
 
-    /// The layout has `hosts`, and those of all members.
+    /// The layout includes `hosts`, and the hosts of all members.
     pub(crate) async fn arrange(&self, hosts: BTreeMap<HostId, HostLayout>) -> Arrangement {
         let (mut all, mut strays) = (Arrangement::default(), BTreeMap::<GroupId, Vec<HostId>>::new());
         all.layout.hosts = hosts;
@@ -229,7 +229,8 @@ impl Survey {
             && !self.was_deleted(group, membership, member)
     }
 
-    /// Whether the host of an absent member has deleted it. Its replacement in place hides its tombstone.
+    /// Whether the host of an absent member has deleted the member. A replacement on the same host hides the member's
+    /// tombstone.
     fn was_deleted(&self, group: GroupId, membership: &Membership, member: &MemberView) -> bool {
         membership.hosts.iter().any(|(id, other)| *id > member.replica && other.host == member.host)
             || self.tombstones.contains(&(group, member.replica))
@@ -250,7 +251,7 @@ impl Survey {
             let hosts = &self.listing.expected(parent)?.hosts;
             (hosts.is_empty() || hosts.contains(&host)).then_some(parent)
         };
-        // Imports can make them form a cycle.
+        // Imports can make the ancestors form a cycle.
         let mut ancestors = std::iter::successors(parent(&judged.group), parent).take(self.listing.groups.len());
         match ancestors.find_map(|group| rows.binary_search_by_key(&group, |row| row.group).ok()) {
             Some(at) => rows[at].replica == replica && rows[at].role != ReplicaRole::Stopped,
@@ -268,13 +269,13 @@ impl Survey {
         match member.condition {
             _ if self.ready(member.host).is_none() => judged.is_fenced(member.replica),
             MemberCondition::Lost => true,
-            // A new member cannot start while its host runs the one that it replaces.
+            // A new member cannot start while its host runs the member to be replaced.
             _ if membership.promotions.get(&member.replica).is_some_and(Option::is_some)
                 && judged.sightings.iter().any(is_in_the_way) =>
             {
                 true
             }
-            // Without a recorded store, it cannot be invited either.
+            // Without a recorded store, the member cannot be invited either.
             MemberCondition::Absent => {
                 recorded_store(membership, member.replica).is_none()
                     || self.was_deleted(judged.group, membership, member)

@@ -1,7 +1,8 @@
-//! Finds the broken links between hosts that answer. Only its two ends can know of one, so each host is asked.
+//! Finds the broken links between hosts that answer. Only a link's two ends can know that it is broken, so each host is
+//! asked.
 //!
-//! Invariant: a link counts as broken only if calls over it have just failed, and one end knows why. A slow one does
-//! not.
+//! Invariant: a link counts as broken only if calls over it have just failed, and one end knows why. A slow link does
+//! not count as broken.
 
 use crate::Node;
 use crate::rpc::{FanOut, Method};
@@ -15,7 +16,7 @@ use std::time::Duration;
 /// The pause before a link is tried again, in which a host that has just started connects.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Asks a host which of these others it cannot call. Without any, it is a ping.
+/// Asks a host which of the listed hosts it cannot call. With an empty list, the request is a ping.
 #[derive(Default, Serialize, Deserialize)]
 struct Reach {
     hosts: BTreeSet<HostId>,
@@ -30,7 +31,7 @@ impl Method for Reach {
     type Reply = Vec<(HostId, Option<Breach>)>;
 }
 
-/// Why a host cannot call a peer. The more telling of two compares as less.
+/// Why a host cannot call a peer. A more informative reason sorts first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Breach {
     NoAddress,

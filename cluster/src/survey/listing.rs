@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The catalog's policy, hosts and groups. They are empty unless it is available.
+/// The catalog's policy, hosts and groups. The fields are empty unless the catalog is available.
 pub(crate) struct Listing {
     pub(crate) access: CatalogAccess,
     pub(super) policy: Option<Policy>,
@@ -29,7 +29,7 @@ pub(super) struct Expected {
     pub(super) is_changing: bool,
     /// See [`GroupRecord::has_begun`].
     pub(super) has_begun: bool,
-    /// A restore or a recovery of an ancestor has ended it.
+    /// A restore or a recovery of an ancestor has ended the group.
     pub(super) is_displaced: bool,
     age: (GroupEpoch, Index),
     former_voters: Option<u8>,
@@ -54,8 +54,8 @@ impl Expected {
         }
     }
 
-    /// The voters that a recovered group must regain. The catalog hears of a new epoch only a moment after it has
-    /// begun.
+    /// The voters that a recovered group must regain. The catalog hears of a new epoch only a moment after the epoch
+    /// has begun.
     pub(super) fn voters_to_regain(&self, epoch: GroupEpoch) -> Option<usize> {
         self.former_voters.filter(|_| self.is_regrowing || epoch > self.age.0).map(usize::from)
     }

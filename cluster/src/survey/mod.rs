@@ -1,8 +1,8 @@
 //! The survey of a cluster: the reports of its hosts, joined with the catalog and with the hosts that have left.
 //!
-//! Health, the controller, rebalancing, placement, backups, restores, recoveries and restarts all read it. It needs
-//! neither a catalog nor any quorum. It is not from one instant, so an election or a change of members can appear in
-//! it.
+//! Health, the controller, rebalancing, placement, backups, restores, recoveries and restarts all read the survey. A
+//! survey needs neither a catalog nor any quorum. A survey is not from one instant, so an election or a change of
+//! members can appear in it.
 //!
 //! - `report`, `replica` and `trace` are what a host says, and `fetch` asks for it.
 //! - `inspection` asks about one group, for placement.
@@ -64,7 +64,7 @@ const SLICE_GROUPS: usize = 2048;
 const RECHECKED_MAX: usize = 10_000;
 /// The most replicas that one host is asked about tombstones: about 2 MiB.
 const TOMBSTONES_MAX: usize = 50_000;
-/// The most hosts through which one that does not answer is asked.
+/// The most hosts that are asked to relay a request to a silent host.
 const RELAYS_MAX: usize = 3;
 /// The longest that a host tries a link that seems broken.
 const LINK_PATIENCE_MAX: Duration = Duration::from_millis(500);
@@ -90,7 +90,8 @@ pub(crate) struct Scope {
     pub(crate) leaving: BTreeSet<HostId>,
     /// Whether to check the links between the hosts.
     pub(crate) checks_links: bool,
-    /// Whether to ask a host that does not answer through others. So a report does not show that it can be called.
+    /// Whether to ask a silent host through other hosts. If so, a host's report does not prove that the host can be
+    /// called directly.
     pub(crate) relays: bool,
 }
 
@@ -123,7 +124,7 @@ pub(crate) struct Survey {
     pub(crate) departures: Departures,
     pub(crate) reports: BTreeMap<HostId, Result<Report, CallError>>,
     pub(crate) listing: Listing,
-    /// The hosts that respond, but have no working connection to this one. Their replicas are intact, and may be
+    /// The hosts that respond, but have no working connection to this host. Their replicas are intact, and may be
     /// serving.
     pub(crate) link_faults: BTreeMap<HostId, LinkFault>,
     /// The links between the hosts that are ready.
@@ -132,7 +133,7 @@ pub(crate) struct Survey {
     unaddressed: BTreeSet<HostId>,
     /// The zone of each host that has not left, if it is known. Empty unless two zones stay.
     zones: BTreeMap<HostId, Option<String>>,
-    /// The members of the smallest group that was found.
+    /// The number of members in the smallest group that was found.
     smallest_group: Option<usize>,
     /// The groups that exist according to the catalog, and of which no host that answered has a current replica.
     unseen: BTreeSet<GroupId>,
@@ -140,7 +141,7 @@ pub(crate) struct Survey {
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
     /// The groups whose tombstones are not all known.
     untraced: BTreeSet<GroupId>,
-    /// The crowded groups that have lost a zone, or descend from one. Empty if no group has a parent.
+    /// The crowded groups that have lost a zone, or descend from such a group. Empty if no group has a parent.
     unspread: BTreeSet<GroupId>,
 }
 
@@ -225,7 +226,7 @@ impl Survey {
         }
     }
 
-    /// Gets the reports of the hosts that are cut off only from this one.
+    /// Gets the reports of the hosts that are cut off only from this host.
     async fn ask_through_others(&mut self, node: &Node, scope: &Scope) {
         let relays = Vec::from_iter(self.ready_hosts().filter(|host| *host != self.local).take(RELAYS_MAX));
         let examination = scope.examination.map(|budget| budget / 4);
@@ -236,7 +237,8 @@ impl Survey {
         }
     }
 
-    /// Asks about what the reports lack: the groups that were created after them, and the replicas that were deleted.
+    /// Asks about what the reports lack: the groups that were created after the reports, and the replicas that were
+    /// deleted.
     async fn inquire(&mut self, node: &Node, timeout: Duration) {
         let (mut unseen, mut absent, mut questions) = (BTreeSet::new(), Vec::new(), BTreeMap::<_, Vec<_>>::new());
         let mut smallest = None;
@@ -272,7 +274,7 @@ impl Survey {
         }
     }
 
-    /// Finds the groups that were created after their hosts had reported, and before the catalog did.
+    /// Finds the groups that were created after their hosts had reported, and before the catalog was read.
     async fn recheck(&mut self, node: &Node, mut absent: Vec<GroupId>, timeout: Duration) {
         absent.drain(..absent.len().saturating_sub(RECHECKED_MAX));
         let hosts: Vec<_> = self.answers().map(|(host, _)| host).filter(|_| !absent.is_empty()).collect();
@@ -315,13 +317,13 @@ impl Survey {
         known.chain(self.directory.iter().map(|entry| entry.host)).chain(self.member_hosts()).collect()
     }
 
-    /// The hosts that any replica's membership names, even if that is stale.
+    /// The hosts that any replica's membership names, even if the membership is stale.
     fn member_hosts(&self) -> BTreeSet<HostId> {
         let shapes = self.answers().flat_map(|(_, report)| &report.shapes);
         shapes.flat_map(|shape| shape.members.hosts.values().map(|member| member.host)).collect()
     }
 
-    /// A host's zone, as it or else the catalog or gossip reports it.
+    /// A host's zone, as the host reports it. Otherwise the zone comes from the catalog or from gossip.
     pub(crate) fn zone(&self, host: HostId) -> Option<&str> {
         let reported = self.report(host).and_then(|report| report.setup.zone.as_deref());
         let gossiped = || self.directory.iter().find(|entry| entry.host == host)?.zone.as_deref();
@@ -341,7 +343,7 @@ impl Survey {
         self.zones.iter().filter(|(host, _)| self.departures.stays(**host))
     }
 
-    /// The hosts without a zone, if others have one.
+    /// The hosts without a zone, if any host has a zone.
     pub(crate) fn hosts_without_zone(&self) -> Vec<HostId> {
         self.staying_zones().filter(|(_, zone)| zone.is_none()).map(|(host, _)| *host).collect()
     }

@@ -1,4 +1,4 @@
-//! What a host can say about one of its replicas without asking another.
+//! What a host can say about one of its replicas without asking another host.
 
 use crate::catalog::{GroupRecord, GroupState, RECOVERED_VOTERS};
 use longboat_engine::config::FIRST_EPOCH;
@@ -39,7 +39,7 @@ impl fmt::Display for StrayReason {
 }
 
 /// Whether a recovery or a restore seems to have cost the group voters. This guess counts only while no catalog knows
-/// it.
+/// the group.
 pub(crate) fn seems_reduced(host: &HostShared, hosted: &HostedReplica) -> bool {
     let (members, voters) = (&hosted.membership, hosted.membership.voters.len());
     if voters == 0 || voters >= usize::from(RECOVERED_VOTERS) {

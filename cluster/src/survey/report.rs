@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The most replicas on a page. It stays below the size limit of a call.
+/// The most replicas on a page. Such a page stays below the size limit of a call.
 const PAGE_REPLICAS: usize = 120_000;
 /// The size of the shapes and ranges at which a page ends.
 const PAGE_BYTES: usize = 2 << 20;
-/// What a present or former member counts, and a range besides its name and keys.
+/// The bytes that each present or former member adds to a page. A range adds the same amount, plus its name and keys.
 const MEMBER_BYTES: usize = 20;
 const RANGE_BYTES: usize = 64;
 /// How long the step workers may take to examine the replicas for a local question.
@@ -31,7 +31,7 @@ const LOCAL_EXAMINATION: Duration = Duration::from_secs(1);
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Describe {
     pub(crate) after: Option<GroupId>,
-    /// How long the host may wait for its step workers, if it is to ask them.
+    /// How long the host may wait for its step workers, if the request needs an examination.
     pub(crate) examination: Option<Duration>,
     pub(crate) only: Selection,
     pub(crate) detail: Detail,
@@ -39,7 +39,7 @@ pub(crate) struct Describe {
 
 impl rpc::Method for Describe {
     const ID: u8 = 43;
-    /// `None` if it has stopped serving, and so cannot read the traces.
+    /// `None` if the host has stopped serving, and so cannot read the traces.
     type Reply = Option<Report>;
 }
 
@@ -50,7 +50,7 @@ pub(crate) enum Selection {
     All,
     Catalog(GroupId),
     Groups(BTreeSet<GroupId>),
-    /// At least those whose membership names this host.
+    /// At least the groups whose membership names this host.
     Naming(HostId),
 }
 
@@ -63,7 +63,8 @@ pub(crate) enum Detail {
     Ranges,
     /// The traces of replicas and recoveries, with the splits that are applied.
     Survivors,
-    /// The traces of deletions too, with all splits in the log of a stopped replica. It omits the catalog.
+    /// Like `Survivors`, plus the traces of deletions and all splits in the log of a stopped replica. The report omits
+    /// the catalog.
     Lives,
 }
 
@@ -82,11 +83,11 @@ pub(crate) struct Report {
     pub(crate) facts: Facts,
     pub(crate) setup: Setup,
     pub(crate) shapes: Vec<Shape>,
-    /// Sorted by group.
+    /// The rows of the host's replicas, sorted by group.
     pub(crate) rows: Vec<Row>,
     /// The replicas that the catalog has disowned. They have no rows.
     pub(crate) strays: Vec<(GroupId, StrayReason)>,
-    /// Sorted by group. A report has either these or rows.
+    /// The traces, sorted by group. A report has either traces or rows.
     pub(crate) traces: Vec<(GroupId, Trace)>,
     pub(crate) next: Option<GroupId>,
     /// The whole answer, in the survey of one group.
@@ -118,22 +119,23 @@ pub(crate) struct Setup {
     pub(crate) is_ready: bool,
     pub(crate) has_catalog: bool,
     pub(crate) zone: Option<String>,
-    /// The names of its factories.
+    /// The names of the host's factories.
     pub(crate) machines: Vec<String>,
     /// The host IDs that another machine claims, each with that machine's address.
     pub(crate) claims: Vec<(HostId, String)>,
     /// The peers that are on another timeline.
     pub(crate) refused: Vec<TimelineProblem>,
-    /// The peers whose withdrawal it passes on to the catalog.
+    /// The peers whose withdrawal the host passes on to the catalog.
     pub(crate) withdrawn: Vec<HostId>,
-    /// The snapshots that it sends or receives, each with the other host and the bytes so far. Every report has them.
+    /// The snapshots that the host sends or receives, each with the other host and the bytes so far. Every report has
+    /// this list.
     pub(crate) transfers: Option<Vec<(GroupId, HostId, u64)>>,
 }
 
 /// What many replicas have in common.
 #[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Shape {
-    /// Without its change ID. It is empty while the replica is joining.
+    /// The membership, without its change ID. The membership is empty while the replica is joining.
     pub(crate) members: Membership,
     /// The factory that manages the replica.
     pub(crate) machine: Option<String>,
@@ -163,16 +165,17 @@ pub(crate) struct Row {
     /// The remaining fields need an examination.
     pub(crate) term: Term,
     pub(crate) lag: u64,
-    /// As in the summary, or it votes and its state machine has yet to reach its snapshot.
+    /// Whether the replica's summary says that it is under-replicated. Also set if the replica votes and its state
+    /// machine has not reached its snapshot yet.
     pub(crate) under_replicated: bool,
-    /// Set while it leads, and has yet to save a snapshot that names a member which awaits its promotion. The number of
-    /// saves that have failed on its host.
+    /// The number of failed snapshot saves on the replica's host. Set only while the replica leads, and has yet to save
+    /// a snapshot that names a member awaiting promotion.
     pub(crate) failed_saves: Option<u64>,
     pub(crate) problem: Option<Problem>,
     pub(crate) fault: Option<Fault>,
 }
 
-/// The keys of a replica. They are at least as new as its applied index.
+/// The keys of a replica. The keys are at least as new as the replica's applied index.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Range {
     pub(crate) descriptor: RangeDescriptor,
@@ -198,7 +201,7 @@ pub(crate) enum Fault {
 }
 
 impl Describe {
-    /// Whether the group belongs on this page or a later one.
+    /// Whether the group belongs on this page or a later page.
     pub(crate) fn selects(&self, group: GroupId) -> bool {
         Some(group) > self.after && self.only.includes(group)
     }
@@ -277,7 +280,7 @@ impl Row {
     }
 
     fn add_range(&mut self, node: &Node) {
-        // Until it has loaded its state, its storage may be that of an earlier epoch.
+        // Until the replica has loaded its state, its storage may belong to an earlier epoch.
         let has_state = |own: &Arc<GroupShared>| {
             let is_recovered = !self.applied.is_zero() && self.applied >= own.published.snapshot();
             is_recovered && own.epoch() == self.epoch() && !own.witness && !own.machine.is_lost()
@@ -298,7 +301,7 @@ impl Row {
     fn examine(&mut self, node: &Node, summary: &GroupSummary, shape: &Shape) {
         let (host, GroupSummary { group, role, term, applied, lag, problem, .. }) = (node.host(), *summary);
         (self.role, self.term, self.applied, self.lag, self.problem) = (role, term, applied, lag, problem);
-        // A replica without its state does not campaign, so that is the cause.
+        // A replica without its state does not campaign, so the missing state is the cause to report.
         let lacks_state = |own: Arc<GroupShared>| own.machine.is_lost() || own.published.needs_snapshot();
         if problem == Some(Problem::NoLeader) && host.group(group).is_some_and(lacks_state) {
             self.problem = Some(Problem::StateLost);
@@ -367,7 +370,7 @@ impl Report {
         Some(Sighting { host, row, shape: self.shapes.get(row.shape)? })
     }
 
-    /// Adds the next replica. Returns the bytes that its range and a new shape count.
+    /// Adds the next replica. Returns the bytes that the replica's range and any new shape add to the page.
     pub(crate) fn push(&mut self, row: Row, shape: Shape) -> usize {
         let size = |keys: &RangeDescriptor| keys.space.len() + keys.start.len() + keys.end.as_ref().map_or(0, Vec::len);
         let mut bytes = row.range.as_ref().map_or(0, |range| RANGE_BYTES + size(&range.descriptor));
@@ -404,7 +407,7 @@ pub(crate) fn serve(node: &Arc<Node>) {
     });
 }
 
-/// The fault of this host's replica of a group, if it is that replica.
+/// The fault of this host's replica of a group, if the local replica is the requested replica.
 pub(crate) async fn fault_here(node: &Node, group: GroupId, epoch: GroupEpoch, replica: ReplicaId) -> Option<Fault> {
     let (examination, only) = (Some(LOCAL_EXAMINATION), Selection::Groups([group].into()));
     let report = describe(node, Describe { examination, only, ..Describe::default() }).await;

@@ -27,7 +27,7 @@ const STALLED_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Call {
-    /// Merges this table into the host's.
+    /// Merges this table into the host's table.
     Exchange(Marks),
     /// Asks which of these replicas have a tombstone.
     Deleted(Vec<(GroupId, ReplicaId)>),
@@ -39,7 +39,7 @@ pub(crate) enum Call {
 #[serde(default)]
 pub(crate) struct Answer {
     pub(crate) zone: Option<String>,
-    /// A [`HostHealth`]. Untyped, so that a cause from a later release does not make the answer invalid.
+    /// A [`HostHealth`]. The field is untyped, so that a cause from a later release does not make the answer invalid.
     pub(crate) health: serde_json::Value,
     pub(crate) marks: Marks,
     pub(crate) deleted: Vec<(GroupId, ReplicaId)>,
@@ -66,7 +66,7 @@ pub(super) fn call_within(
     async move { Ok(serde_json::from_slice(&pending.await?).unwrap_or_else(|error| Err(format!("invalid reply: {error}")))) }
 }
 
-/// Retires a host on the local one. It may block.
+/// Retires a host on the local host. The function may block.
 type Retire = Box<dyn Fn(HostId) -> Result<(), String> + Send + Sync>;
 
 /// Answers the calls of executors.
@@ -156,7 +156,7 @@ impl Job for AnswerJob {
 /// Reads the stored table of decommissions.
 ///
 /// # Errors
-/// If it is unreadable or corrupt.
+/// If the table is unreadable or corrupt.
 pub fn verify_marks(file: &PeerFile) -> Result<(), StoreError> {
     read_marks(file).map(drop)
 }

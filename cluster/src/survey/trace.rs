@@ -1,4 +1,5 @@
-//! What a host has, or remembers, of each incarnation of a group. Restores and recoveries ask for it in place of rows.
+//! What a host has, or remembers, of each epoch of a group. Restores and recoveries ask for these traces in place of
+//! rows.
 
 use super::Detail;
 use super::report::{Describe, Report};
@@ -22,7 +23,7 @@ pub(crate) struct Trace {
     pub(crate) replica: Option<HostedReplica>,
     /// A host of release 0.1.4 has the replica from an unfinished offline restore. A survey ignores such a replica.
     pub(crate) is_unchecked: bool,
-    /// Keeps the position of a field of that release.
+    /// Keeps the position of a field of release 0.1.4.
     unused: bool,
     /// The replica runs and has caught up since its start, so that its splits and any descriptor are known.
     pub(crate) is_loaded: bool,
@@ -38,18 +39,18 @@ pub(crate) struct Trace {
     pub(crate) seeding: Vec<GroupId>,
     /// The end of the replica's log.
     pub(crate) last: Index,
-    /// A deleted incarnation.
+    /// What the host remembers of a deleted epoch of the group.
     pub(crate) deleted: Option<DeletedLife>,
     /// The latest order of a recovery.
     pub(crate) order: Option<EpochOrder>,
 }
 
-/// What a host remembers of an incarnation that was deleted.
+/// What a host remembers of a group's epoch that was deleted.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct DeletedLife {
     pub(crate) history: u64,
     pub(crate) children: BTreeSet<GroupId>,
-    /// The nonces of its splits, or none.
+    /// The nonces of the deleted epoch's splits. The set may be empty.
     pub(crate) nonces: BTreeSet<u32>,
 }
 
@@ -63,7 +64,7 @@ pub(crate) struct Links {
     pub(crate) nonce: u32,
     /// The nonce of each child's split, for the children that have a nonce.
     pub(crate) nonces: BTreeMap<GroupId, u32>,
-    /// The parent's own ancestors, nearest first, with the index and the nonce of each one's split.
+    /// The parent's own ancestors, nearest first, with the index and the nonce of each ancestor's split.
     pub(crate) earlier: Vec<(GroupId, Index, u32)>,
     /// See [`Lineage::prior_splits`].
     pub(crate) prior_splits: BTreeSet<u32>,
@@ -79,8 +80,8 @@ impl Links {
         Self { parent, children, keys, nonce: nonce.unwrap_or(0), nonces: nonces.collect(), earlier, prior_splits }
     }
 
-    /// Whether it has the split that created `child` at this index with this nonce, and not merely one into its ID. An
-    /// index or a nonce that is zero is unknown.
+    /// Whether the lineage has the split that created `child` at this index with this nonce, and not merely a split
+    /// into the child's ID. An index or a nonce that is zero is unknown.
     pub(crate) fn has_split(&self, child: GroupId, index: Index, nonce: u32) -> bool {
         self.children.get(&child).is_some_and(|own| own.is_zero() || index.is_zero() || *own == index)
             && nonces_agree(self.nonces.get(&child).copied().unwrap_or(0), nonce)
@@ -105,7 +106,7 @@ impl Links {
 }
 
 impl Trace {
-    /// The group that the replica split off, with the index of the split.
+    /// The group from which the replica's group was split, with the index of the split.
     pub(crate) fn parent(&self) -> Option<(GroupId, Index)> {
         self.links.as_ref()?.parent
     }
@@ -118,7 +119,7 @@ impl Trace {
         self.links.as_ref().is_some_and(|links| links.children.contains_key(&child))
     }
 
-    /// Becomes what a deletion of the group would leave.
+    /// Updates the trace as if the group had been deleted.
     pub(crate) fn assume_deleted(&mut self) {
         let Some(replica) = self.replica.take() else { return };
         let links = self.links.take().unwrap_or_default();
@@ -129,7 +130,7 @@ impl Trace {
     fn of_lives(node: &Node, starter: &Starter, group: GroupId) -> Self {
         let host = node.host();
         let replica = host.hosted_replica(group);
-        // Before the lineage, which names a child once it is seeded.
+        // This is read before the lineage, because the lineage names a child once the child is seeded.
         let (seeding, loaded) = (host.splits.seeded_by(group), loaded(host, group));
         let last = match host.registry.find(group) {
             (Some(running), _) => running.published.last().max(running.published.snapshot()),
@@ -157,7 +158,7 @@ impl Trace {
             own.leader.take_if(|leader| *leader == own.replica);
         }
         let links = replica.as_ref().map(|_| Links::new(&starter.known_lineage(group), None));
-        // A recovery needs none, and its pages cannot end early.
+        // A recovery needs no prior splits, and its pages cannot end early.
         let links = links.map(|links| Links { prior_splits: BTreeSet::new(), ..links });
         let is_unled = !host.has_followed(group) && !host.factories.is_catalog(group);
         let merges = replica.as_ref().and_then(|own| own.machine.as_ref()).is_some_and(|it| host.factories.merges(it));

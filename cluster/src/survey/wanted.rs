@@ -14,7 +14,7 @@ impl Judged<'_> {
         let has = members.voters.len();
         if Some(self.group) == survey.catalog {
             let needs = self.catalog_voters(survey);
-            // Three voters are redundant, so a catalog that merely grows on is no error.
+            // Three voters are redundant, so a catalog that is merely growing beyond three is no error.
             let difference = if has < needs.min(3) {
                 Difference::FewVoters { has, needs }
             } else {
@@ -57,10 +57,12 @@ impl Judged<'_> {
         let up: BTreeSet<_> = survey.reports.keys().copied().filter(counts).filter(stays).collect();
         let (voters, mut staying) = (self.voter_hosts().count(), up.clone());
         staying.extend(self.voter_hosts().filter(stays));
-        // Four voters tolerate no more failures than three. Two are kept, since they are a second copy.
+        // Four voters tolerate no more failures than three. Two voters are kept, because the second voter holds another
+        // copy.
         let most = staying.len().min(voters);
         let kept = odd(most).max(most.min(2));
-        // None of three zones is to have the majority. No voter is given up for that while a host is away.
+        // With three zones, no zone should hold a majority of the voters. No voter is given up for this rule while a
+        // host is away.
         let (zoned, zones): (Vec<&HostId>, BTreeSet<&Option<String>>) =
             survey.staying_zones().filter(|(host, _)| stays(host)).unzip();
         let room = |zone| up.iter().filter(|host| survey.zones.get(host) == Some(zone)).count().min(2);
@@ -70,7 +72,7 @@ impl Judged<'_> {
         if may_shrink { fitting } else { fitting.max(kept) }
     }
 
-    /// Whether a voter could move to a zone with fewer, or should and cannot.
+    /// Whether a voter could move to a zone with fewer voters, or should move but cannot.
     pub(super) fn zone_difference(&self, survey: &Survey) -> Option<Difference> {
         let counts = self.zone_counts(survey)?;
         let (machine, most) = (self.machine()?, counts.values().copied().max()?);
@@ -90,8 +92,8 @@ impl Judged<'_> {
         (is_fatal && (counts.len() >= 3 || (is_lost && refusing.is_some()))).then_some(Difference::Lopsided(refusing))
     }
 
-    /// The former members of a crowded group, each with every host that would have its tombstone if it had been in one
-    /// of the group's fullest zones.
+    /// The former members of a crowded group. Each member is paired with every host in the group's fullest zones that
+    /// could have the member's tombstone.
     pub(super) fn former_members(&self, survey: &Survey) -> Vec<(HostId, ReplicaId)> {
         let may_be_lost = |difference: &Difference| {
             matches!(difference, Difference::Crowded { is_lost: true, .. } | Difference::Lopsided(Some(_)))
@@ -104,8 +106,8 @@ impl Judged<'_> {
         near.flat_map(|(host, _)| members.removed.iter().map(|replica| (*host, *replica))).collect()
     }
 
-    /// Whether a voter may have been in an emptier zone. Nothing records its former zones, but a former member
-    /// leaves a tombstone, and a child is as spread as its parent. Without a catalog there is no policy to regain them.
+    /// Whether a voter may have been in an emptier zone. Nothing records its former zones, but a former member leaves a
+    /// tombstone, and a child is as spread as its parent. Without a catalog there is no policy to regain the zones.
     fn has_lost_zone(&self, survey: &Survey, counts: &Counts<'_>) -> bool {
         let is_near = |host: &HostId| survey.zones.get(host).is_some_and(|zone| is_full(counts, zone));
         let was_near = |replica: &ReplicaId| {
@@ -126,7 +128,8 @@ impl Judged<'_> {
             && (has_left_zone || self.has_outgrown_spread(survey) || !parent.is_none_or(is_parent_near))
     }
 
-    /// Whether the group's older voters outlasted the failure of any zone, and further ones have ended that.
+    /// Whether the group's older voters could survive the failure of any zone, but the voters added later have ended
+    /// that property.
     fn has_outgrown_spread(&self, survey: &Survey) -> bool {
         let zones = Vec::from_iter(self.voter_hosts().map(|host| survey.zones.get(&host)));
         let is_tolerant = |zones: &[Option<&Option<String>>]| {
@@ -174,7 +177,7 @@ impl Survey {
         unspread
     }
 
-    /// The hosts of a recorded group. The catalog hears of a change later than the replicas.
+    /// The hosts of a recorded group. The catalog hears of a change later than the replicas do.
     fn hosts_of(&self, group: GroupId) -> Option<Vec<HostId>> {
         let expected = self.listing.expected(group)?;
         let sightings = self.answers().filter_map(|(host, report)| report.sighting(host, group));
@@ -185,7 +188,8 @@ impl Survey {
     }
 }
 
-/// Whether a zone has voters, and at most one fewer than any other. A move out of it cannot have crowded the group.
+/// Whether a zone has voters, and at most one fewer than any other zone. A move out of such a zone cannot have crowded
+/// the group.
 fn is_full(counts: &Counts<'_>, zone: &Option<String>) -> bool {
     counts.get(zone).is_some_and(|own| counts.values().all(|other| *other <= own + 1))
 }

@@ -24,8 +24,8 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct SeatRequest(Arc<Vec<(GroupId, GroupRecord)>>);
 
 impl Node {
-    /// The request for this store's seat in each group that one of the `starts` begins. Their replicas must not be
-    /// stored.
+    /// The request for this store's seat in each group that one of the `starts` begins. The host must not have stored
+    /// replicas of those groups.
     ///
     /// # Errors
     /// If a group has invalid members.

@@ -57,7 +57,7 @@ pub(super) async fn any_has_replicas(node: &Node) -> bool {
 /// What an initialization may begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// Whatever the hosts have.
+    /// The catalog begins with whatever groups the hosts have.
     Existing,
     Empty,
     /// Like `Empty`, but nobody has requested it. A host is about to begin its first group.
@@ -69,7 +69,7 @@ pub(super) enum Origin {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Seed {
     pub(super) backup: u64,
-    /// Exports and host backups have none.
+    /// The catalog's part of the backup. `None` for exports and host backups.
     pub(super) manifest: Option<ClusterManifest>,
     /// The factories that the hosts need, each with its version.
     pub(super) factories: BTreeMap<String, u32>,
@@ -111,7 +111,8 @@ impl Origin {
         for batch in records.chunks(BATCH_RECORDS) {
             catalog.propose::<()>(&Command::Mirror(batch.to_vec()), REQUEST_TIMEOUT).await?;
         }
-        // Past the IDs that the old cluster has allocated since, and those that follow its marks.
+        // Skip the IDs that the old cluster has allocated since the backup, and the IDs that follow the old cluster's
+        // marks.
         let last = seed.groups.iter().map(|(group, _)| *group).filter(|group| group.0 < SEQUENTIAL_IDS_MAX).max();
         let next = seed.manifest.as_ref().map(|manifest| manifest.next_id).or(last).unwrap_or_default();
         let next = super::ids::next_start(next, catalog.node.token()).unwrap_or(next);

@@ -1,4 +1,5 @@
-//! Founds a new cluster from a backup: verifies that, founds a catalog that lists its groups, and restores them online.
+//! Founds a new cluster from a backup. Verifies the backup, creates a catalog that lists the backup's groups, and
+//! restores those groups online.
 //!
 //! The caller stores nothing. The cluster's ID names the backup, so a repeat recognizes the cluster and resumes.
 
@@ -127,7 +128,7 @@ impl Source {
         let options = self.options.founding(founding);
         match coordinator::restore(self.node, self.backup, options, progress, Box::new(|| true)).await {
             Ok(restore) => Ok(InitFromBackupReport { init, restore }),
-            // The backup has no group, or a concurrent call has restored them.
+            // The backup has no group, or a concurrent call has restored all its groups.
             Err(OnlineRestoreError::AlreadyRestored) if founding == Founding::Verified => {
                 Ok(InitFromBackupReport { init, restore: OnlineRestoreReport::default() })
             }
@@ -142,7 +143,7 @@ impl Source {
         }
     }
 
-    /// Fails if this host has a key space of which the exports have nothing. The new cluster would create it empty.
+    /// Fails if this host has a key space that is in no export. The new cluster would create that key space empty.
     async fn check_key_spaces(&self, manifest: &BackupManifest) -> Result<()> {
         let factories = self.node.host().factories.versions();
         let mut lacked = BTreeSet::from_iter(factories.keys().filter_map(|factory| KeySpace::name_in(factory)));

@@ -1,11 +1,11 @@
-//! Allocates group IDs that no other incarnation of the catalog has allocated.
+//! Allocates group IDs that the catalog has never allocated, even before a restore, a recovery or a rebuild.
 //!
 //! A restored, recovered or rebuilt catalog cannot know which IDs the previous catalog went on to allocate. So the new
 //! catalog first moves its counter far ahead, to a random ID, by recording a deleted group there. That record, the
 //! *mark*, has the catalog's epoch. The mark needs no new command, so replicas of every release apply it alike.
 //!
 //! Invariant: such a catalog hands out only IDs that closely follow one of its marks. A host's report of a forgotten
-//! group can move the counter among the IDs of an earlier incarnation.
+//! group can move the counter among the IDs of an earlier catalog.
 
 use crate::ClusterError;
 use crate::catalog::state::{Command, SEQUENTIAL_IDS_MAX};
@@ -15,13 +15,14 @@ use longboat_raft::GroupId;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The IDs below this are left to the application, which may number its own groups later.
+/// The IDs below this ID are left to the application, which may number its own groups later.
 const FIRST_ID: GroupId = GroupId(1_000_000_000);
 /// The most IDs that one call allocates.
 const ALLOCATION_MAX: usize = 65_536;
 /// The distance from the counter to a new mark. About 4,000 marks fit below the last sequential ID.
 const JUMP_IDS: Range<u64> = 1 << 32..1 << 37;
-/// The IDs that follow a mark. Those of two marks that were drawn from one counter meet with a chance of 1 in 16,000.
+/// The number of IDs that may follow a mark. If two marks were drawn from one counter, their windows overlap with a
+/// chance of 1 in 16,000.
 const WINDOW_IDS: u64 = 1 << 22;
 /// The origin of a mark, which tells it from a group that was deleted.
 const MARK_ORIGIN: u64 = 1;
@@ -42,7 +43,7 @@ impl Catalog {
                 self.propose::<()>(&Command::SkipIds(FIRST_ID), rpc.until(deadline)).await?;
                 continue;
             }
-            // Afterwards, since the catalog may be recovered during the call.
+            // The epoch is read after the allocation, because the catalog may be recovered during the call.
             let epoch = self.locate(rpc.until(deadline)).await?.epoch;
             if (self.record().generation, epoch) == (1, FIRST_EPOCH) {
                 return Ok(ids);
@@ -56,7 +57,7 @@ impl Catalog {
     }
 }
 
-/// The place of a new mark, unless the sequential IDs have run out. It takes at most half of those that are left.
+/// The place of a new mark, unless the sequential IDs have run out. The jump uses at most half of the remaining IDs.
 pub(super) fn next_start(last: GroupId, random: u64) -> Option<GroupId> {
     let longest = (SEQUENTIAL_IDS_MAX.saturating_sub(last.0) / 2).min(JUMP_IDS.end);
     let shortest = JUMP_IDS.start.min(longest / 2);

@@ -1,7 +1,7 @@
 //! Founds a cluster that nobody has requested, when an empty host begins its first group.
 //!
-//! Invariant: that needs an answer from every known host and every member. All are empty, and none of the others is
-//! strict.
+//! Invariant: such a founding needs an answer from every known host and every member. All those hosts must be empty,
+//! and no host other than the founder may be strict.
 
 use super::InitOptions;
 use super::founding::Origin;
@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// With whom a host founds a cluster when it begins a group.
+/// The hosts that a host includes when it founds a cluster for a new group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FoundingScope {
-    /// With nobody else, while it knows no other host and is the group's only member.
+    /// The host founds a cluster alone, while it knows no other host and is the group's only member.
     Alone,
-    /// With the group's members and the hosts that it knows.
+    /// The host founds a cluster with the group's members and all known hosts.
     WithPeers,
 }
 
@@ -90,7 +90,7 @@ impl Node {
             return Err(ClusterError::Timeout("the cluster is being founded, for which all hosts must run".to_owned()));
         }
         let node = Arc::clone(self);
-        // A task of its own, which ends even if the caller is dropped.
+        // The attempt is a separate task, which ends even if the caller is dropped.
         let attempt = self.run(async move {
             let options = InitOptions::default().origin(Origin::Implied).timeout(timeout);
             let outcome = super::init::run(Arc::clone(&node), options).await;

@@ -1,12 +1,13 @@
 //! Creates the catalog, or rebuilds a lost one. Every step can be repeated, by any host.
 //!
-//! 1. All hosts describe themselves. A caller continues the proposal that it finds, or makes a new one.
-//! 2. They accept it in the order of their IDs, so the first one decides between concurrent callers.
-//! 3. The first voter starts, every host reports its groups, a rebuild records the absent ones, and the catalog grows.
+//! 1. All hosts describe themselves. A caller continues the proposal that it finds, or makes a new proposal.
+//! 2. They accept the proposal in the order of their IDs, so the first host decides between concurrent callers.
+//! 3. The first voter starts, every host reports its groups, a rebuild records the absent groups, and the catalog
+//!    grows.
 //! 4. The record is established. Until then nothing uses the catalog, so a later proposal may replace it.
 //!
-//! Invariant: a store that has accepted the proposal of a rebuilt catalog has reported its groups before that is
-//! established.
+//! Invariant: a store that has accepted the proposal of a rebuilt catalog has reported its groups before that catalog
+//! is established.
 
 use super::founding::Origin;
 use crate::catalog::exchange::{Description, Exchange};
@@ -114,7 +115,8 @@ struct Init {
     has_begun: bool,
     /// The stores that take part in a rebuild.
     stores: Vec<StoreId>,
-    /// The highest generation when this call first met them. Other stores may have accepted a proposal up to it.
+    /// The highest generation when this call first met the participating stores. Stores outside the rebuild may have
+    /// accepted a proposal up to this generation.
     outdated: u64,
 }
 
@@ -127,7 +129,7 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
     if options.origin.is_new() && options.rebuild {
         return Err(ClusterError::Invalid("a new cluster has no catalog to rebuild".to_owned()));
     } else if node.host().awaits_cluster() && !options.origin.is_new() {
-        // Silent hosts are no reason to give them up, as the error of the first step would advise.
+        // The first step's error would advise giving up the silent hosts, but their silence is no reason to do so.
         match node.find_catalog(options.timeout).await {
             Ok(_) | Err(ClusterError::NoCatalog) => {}
             Err(ClusterError::NotFounded) if super::founding::any_has_replicas(&node).await => {}
@@ -167,8 +169,8 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
     }
 }
 
-/// Waits for a seed, whose cluster may have a catalog. Only a host that is one of its own seeds goes on without, and
-/// not for a new cluster that was requested.
+/// Waits for a seed, whose cluster may have a catalog. Only a host that is one of its own seeds continues without a
+/// seed, and never if a new cluster was requested.
 async fn await_seeds(node: &Node, origin: &Origin, until: Time) -> Result<()> {
     while let Some(seeds) = node.rpc().awaited_seeds().filter(|_| node.catalog_record().is_none()) {
         if node.rpc().now() >= until {
@@ -303,8 +305,8 @@ impl Init {
         Ok(record)
     }
 
-    /// The latest proposal, if it is unrivalled, not outdated, and its first voter's store exists. Otherwise one of a
-    /// higher generation.
+    /// The latest proposal, if it is unrivalled, not outdated, and its first voter's store exists. Otherwise a new
+    /// proposal of a higher generation.
     async fn choose(
         &mut self,
         hosts: &BTreeMap<HostId, Description>,

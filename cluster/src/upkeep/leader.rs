@@ -21,7 +21,7 @@ const CONCURRENT_ATTEMPTS_MAX: usize = 64;
 /// What a leader has seen in its term.
 #[derive(Default)]
 struct Duties {
-    /// When each intent is due, and the delay before that.
+    /// When each intent is due, and the delay before that time.
     intents: BTreeMap<(GroupId, Index), (Time, Duration)>,
     /// When each renewal of a lock expires.
     locks: BTreeMap<(u64, Index), Time>,
@@ -151,7 +151,7 @@ async fn finish(catalog: Catalog, Unfinished { group, record, since, intent }: U
             .finish_deletion(record.identity(group), &intent, ATTEMPT_TIMEOUT)
             .await
             .map(|()| Command::Deleted(group, history.0)),
-        // A split finishes by itself. If it has happened, or still does, the child's hosts report the child.
+        // A split finishes by itself. If the split has happened, or happens later, the child's hosts report the child.
         Intent::Split { .. } => Ok(Command::SplitAbandoned(group, since)),
     };
     match outcome {

@@ -1,7 +1,8 @@
 //! Keeps what a host remembers of merged groups from growing: their IDs replace their records and tombstones.
 //!
 //! Invariant: a host drops a record only once the catalog keeps the group as merged. A host that has missed the
-//! deletion learns of it there, so the hosts in turn give their IDs to a catalog that may have lost them.
+//! deletion learns of it from the catalog. So the hosts in turn give the merged groups' IDs to a catalog that may have
+//! lost them.
 
 use crate::catalog::state::{Command, Query};
 use crate::catalog::{Catalog, REQUEST_TIMEOUT, Result};
@@ -45,7 +46,7 @@ impl Pruner {
     }
 }
 
-/// Gives the catalog this host's merged groups. Those of another cluster are forgotten instead.
+/// Gives the catalog this host's merged groups. Merged groups of another cluster are forgotten instead.
 pub(super) async fn report(catalog: &Catalog) -> Result<()> {
     let Some(file) = catalog.node.host().factories.catalog() else { return Ok(()) };
     let (merged, cluster) = file.merged();

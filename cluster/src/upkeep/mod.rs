@@ -1,9 +1,11 @@
 //! Creates the catalog, and keeps it and the hosts in agreement. The catalog itself knows nothing of placement.
 //!
-//! - `init` creates it, `founding` and `from_backup` do so for a new cluster, `voters` places its replicas, and `ids`
-//!   allocates from it.
-//! - `by_hand` asks it before a host begins a group, and `implied` founds a cluster for that where a host may.
-//! - `reconcile` compares a host's replicas with it, and `registration` tells it whether it has them all.
+//! - `init` creates the catalog, `founding` and `from_backup` do so for a new cluster, `voters` places its replicas,
+//!   and `ids` allocates group IDs.
+//! - `by_hand` asks the catalog before a host begins a group, and `implied` founds a cluster for that group if the host
+//!   is allowed to.
+//! - `reconcile` compares a host's replicas with the catalog, and `registration` records whether the catalog lists them
+//!   all.
 //! - `leader` finishes what dead callers have left, and `merged` drops a host's records of merged groups.
 
 mod by_hand;
@@ -107,7 +109,7 @@ impl Catalog {
         })
     }
 
-    /// Compares this host's record with that of the catalog's leader, which knows of any restore.
+    /// Compares this host's record with the record on the catalog's leader, which knows of any restore.
     async fn compare_records(&self) -> Result<()> {
         let location = self.locate(REQUEST_TIMEOUT).await?;
         let leader = location.membership.host_of(location.leader);

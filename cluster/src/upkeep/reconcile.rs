@@ -1,4 +1,5 @@
-//! Compares a host's replicas with the catalog: reports those that it lacks, and deals with the obsolete ones.
+//! Compares a host's replicas with the catalog. Reports the replicas that the catalog lacks, and handles the obsolete
+//! replicas.
 //!
 //! A host sends only what has changed locally, and everything after a deletion or a new epoch anywhere.
 //!
@@ -24,9 +25,10 @@ use std::time::Duration;
 
 /// The groups per request.
 const BATCH_GROUPS: usize = 1024;
-/// What each replica adds to the pause between two passes, so that they take a small share of the time.
+/// What each replica adds to the pause between two passes, so that the passes take a small share of the time.
 const PAUSE_PER_REPLICA: Duration = Duration::from_micros(100);
-/// The most replicas without a leader whose groups are searched for in one pass, and the longest pause for each.
+/// The most leaderless replicas whose groups one pass searches for, and the longest pause between searches for one
+/// group.
 const SEARCHES_MAX: usize = 32;
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The most stray replicas that a host lists in one reply.
@@ -82,7 +84,7 @@ impl Method for Reconcile {
 
 pub(super) fn serve(node: &Arc<Node>) {
     node.serve(|node, Reconcile { record, remove }, call| async move {
-        // This host's groups and deletions would be taken for those of the caller's cluster.
+        // This host's groups and deletions would be mistaken for those of the caller's cluster.
         if node.catalog_record().is_some_and(|own| own.cluster != record.cluster) {
             return Err(ClusterError::ClusterMismatch { host: call.from, other: node.rpc().id() });
         }
@@ -120,7 +122,7 @@ async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
 }
 
 impl Catalog {
-    /// Has the hosts that have joined since their last round report now. One that does not answer stays unknown.
+    /// Has the hosts that have joined since their last round report now. A host that does not answer stays unknown.
     pub(crate) async fn take_in_new_hosts(&self, timeout: Duration) -> Result<()> {
         self.node.check_one_cluster(timeout).await?;
         let known = self.summary(timeout).await?.hosts;
@@ -135,8 +137,8 @@ impl Catalog {
         answer.map_err(|error| ClusterError::of_call(host, error))?.map(drop)
     }
 
-    /// Like [`Self::take_in`], but a paused host soon fails. Any other is asked again with twice the time, in case a
-    /// message was lost.
+    /// Like [`Self::take_in`], but a paused host soon fails. Any other host is asked again with twice the time, in case
+    /// a message was lost.
     pub(super) async fn await_report(&self, host: HostId, timeout: Duration) -> Result<()> {
         let (rpc, request) = (self.node.rpc(), Reconcile::report(self.record()));
         let (deadline, mut turn) = (rpc.after(timeout), 2 * REQUEST_TIMEOUT);
@@ -217,7 +219,7 @@ struct Reconciler {
     replicas: usize,
     has_reported_deletions: bool,
     pruner: Pruner,
-    /// When to search for the group of each replica without a leader, and the pause before that.
+    /// When to search for the group of each replica without a leader, and the pause before that search.
     searches: BTreeMap<GroupId, (longboat_raft::Time, Duration)>,
 }
 
@@ -335,7 +337,7 @@ impl Reconciler {
         Ok(scan)
     }
 
-    /// Asks the leaders of other hosts about the replicas that have known none for a while.
+    /// Asks the leaders of other hosts about the replicas that have known no leader for a while.
     async fn find_removed(&mut self, node: &Arc<Node>, leaderless: Vec<GroupId>) -> Result<()> {
         let (rpc, earlier, strays) = (node.rpc(), std::mem::take(&mut self.searches), node.strays.lock().clone());
         let mut running = Vec::new();
@@ -399,8 +401,8 @@ async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Resu
     catalog.read(&query, 2 * REQUEST_TIMEOUT).await
 }
 
-/// Keeps the superseded replicas of these groups from serving after a restart. A host of the later incarnation's
-/// members is left out: it may yet import that incarnation, whose epoch must not count as used there.
+/// Keeps the superseded replicas of these groups from serving after a restart. A host with a member of the later epoch
+/// is left out. That host may still import the later epoch, which must not count as used there.
 async fn end_lives(catalog: &Catalog, groups: Vec<GroupId>) -> Result<()> {
     let (node, mut orders) = (&catalog.node, Vec::new());
     for group in groups {

@@ -1,7 +1,8 @@
-//! A host's entry in the catalog. With the host's store ID, it vouches that the catalog lists all groups of that host.
+//! A host's entry in the catalog. An entry with the host's store ID guarantees that the catalog lists all groups of
+//! that host.
 //!
 //! A host of release 0.1.4 starts a group by hand without a seat. It withdraws its store ID first, and registers it
-//! again once it has reported its groups. If the catalog does not answer, it leaves its withdrawal with the other
+//! again once it has reported its groups. If the catalog does not answer, the host leaves its withdrawal with the other
 //! hosts.
 
 use crate::Node;
@@ -32,8 +33,8 @@ pub(super) fn serve(node: &Node) {
     });
 }
 
-/// The peers that have left a withdrawal here, and whether it was passed on. It is kept for one more round, since a
-/// survey may have read the catalog just before.
+/// The peers that have left a withdrawal here, and whether each withdrawal was passed on. A withdrawal is kept for one
+/// more round, since a survey may have read the catalog just before.
 #[derive(Default)]
 pub(crate) struct Registration(Mutex<BTreeMap<HostId, bool>>);
 
@@ -45,7 +46,7 @@ impl Registration {
 
 impl Catalog {
     /// Records this host's store and zone, unless `summary` has them. The host has reported its groups since it read
-    /// that.
+    /// `summary`.
     pub(super) async fn register(&self, summary: &Summary) -> Result<()> {
         let (known, store) = (summary.hosts.get(&self.node.rpc().id()), self.node.host().incarnations.store());
         // The catalog would take a retired host with another store ID for a new machine.
@@ -56,7 +57,7 @@ impl Catalog {
         }
         let former = known.filter(|known| known.state != HostState::Retired).map(|known| known.store);
         if former.is_some_and(|former| ![StoreId::ZERO, STORE_NOT_KNOWN, store].contains(&former)) {
-            // First, because the catalog forgets the former store.
+            // This step comes first, because the catalog forgets the former store.
             let file = self.node.local().dir.clone();
             if let Err(error) = self.node.on_pool(move || file.write(REBUILT_FILE, &[])).await? {
                 tracing::warn!(%error, "cannot record that this host has come back on another data directory");

@@ -1,4 +1,5 @@
-//! Sums up a survey as findings. Groups with the same causes share one, so its size does not depend on their number.
+//! Sums up a survey as findings. Groups with the same causes share one finding, so the report's size does not depend on
+//! the number of groups.
 
 use super::finding::{Finding, FindingKind, Severity};
 use super::host::HostView;
@@ -12,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The most groups that a finding names.
 const NAMED_GROUPS_MAX: usize = 100;
-/// The most findings about groups that have their own causes. Further groups share one per kind.
+/// The most findings about groups that have their own causes. Further groups share one finding per kind.
 const FINDINGS_MAX: usize = 200;
 const UNMANAGED: &str = "; in a group that no factory manages, only the application can replace a member";
 
@@ -37,7 +38,7 @@ impl Finding {
         let lacking = named(|cause| matches!(cause, Difference::Absent(_)));
         // The usual remedies for absent or quarantined replicas delete data or need a leader.
         let needs_repair = !lacking.is_empty() || causes.iter().any(|cause| cause.is_quarantine());
-        // A stray replica is in the way of a new one.
+        // A stray replica is in the way of a new replica.
         let has_strays = |host| survey.report(host).is_some_and(|it| !it.strays.is_empty());
         let is_blocked = |cause: &Difference| matches!(*cause, Difference::Absent(host) | Difference::Lost(host) if has_strays(host));
         let may_return = causes.iter().any(|cause| matches!(cause, Difference::Unanswered(_)));
@@ -270,7 +271,8 @@ impl Health {
         let refusal = Finding::of_refusal(survey).map(|finding| (finding, "first resolve the refusal of this host"));
         let no_cluster = Finding::of_no_cluster(survey).map(|finding| (finding, "first check the volumes"));
         if let Some((first, remedy)) = retirement.or(refusal).or(clash).or(no_cluster) {
-            // The others are not about one cluster as it is now, so their remedies could destroy the wanted replicas.
+            // The remaining findings do not describe a single cluster in its current state, so their remedies could
+            // destroy the wanted replicas.
             findings.iter_mut().for_each(|finding| finding.remedy = remedy.to_owned());
             findings.insert(0, first);
         }

@@ -127,7 +127,7 @@ impl Finding {
         (!hosts.is_empty()).then(|| Self::new(FindingKind::Clash, hosts, cause, remedy.to_owned()))
     }
 
-    /// The finding of a retired host about itself, once no other host answers it but those that were retired with it.
+    /// The finding that a retired host reports about itself, once the only hosts that answer it were retired with it.
     pub(super) fn of_retirement(survey: &Survey) -> Option<Self> {
         let host = survey.local;
         let is_refused = survey.directory.iter().any(|entry| entry.is_refused);
@@ -139,7 +139,7 @@ impl Finding {
         })
     }
 
-    /// The finding of a host about itself, if no more hosts answer it than refuse it.
+    /// The finding that a host reports about itself, if at least as many hosts refuse it as answer it.
     pub(super) fn of_refusal(survey: &Survey) -> Option<Self> {
         let refusals = survey.link_faults.iter().filter(|(_, fault)| matches!(fault, LinkFault::Refused(..)));
         let (peers, faults): (Vec<HostId>, Vec<_>) = refusals.unzip();

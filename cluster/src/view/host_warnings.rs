@@ -1,4 +1,5 @@
-//! What a host that serves well knows about trouble ahead: it could not start again, or will soon be refused.
+//! Warnings from a host that serves normally but expects trouble: the host could not start again, or will soon be
+//! refused.
 
 use super::finding::{Finding, FindingKind};
 use crate::rpc;
@@ -53,7 +54,7 @@ pub enum HostWarning {
     KeySpaceMissing(String, String),
 }
 
-/// A check of the files that an extension keeps. It runs on a thread of its own, and may block.
+/// A check of the files that an extension keeps. The check runs on a thread of its own, and may block.
 pub type FileCheck = Arc<dyn Fn() -> Option<HostWarning> + Send + Sync>;
 
 /// A directory in which a host has files open. A copy that takes its place misses their later writes.
@@ -69,7 +70,7 @@ impl OpenDirectory {
         Self { inode: inode(&path), path }
     }
 
-    /// Warns if another one has that path. Blocks.
+    /// Warns if a different directory now has the path. Blocks.
     pub fn check(&self) -> Option<HostWarning> {
         (self.inode? != inode(&self.path)?).then(|| HostWarning::FilesMissing(self.path.display().to_string()))
     }
@@ -100,7 +101,7 @@ impl HostWarning {
         expired.into_iter().chain(lag)
     }
 
-    /// The kind of its finding.
+    /// The kind of finding that reports this warning.
     pub fn kind(&self) -> FindingKind {
         match self {
             Self::TlsFiles(_) => FindingKind::TlsFiles,
@@ -118,7 +119,7 @@ impl HostWarning {
         }
     }
 
-    /// The feature level that a host needs to decode it.
+    /// The feature level that a host needs to decode this warning.
     pub fn level(&self) -> u32 {
         if matches!(self, Self::PartitionLarge(..) | Self::ClientExpiring(..) | Self::KeySpaceMissing(..)) {
             5
@@ -236,7 +237,7 @@ pub(super) fn findings(
         let warnings = match reply {
             Ok(warnings) => warnings,
             Err(CallError::NoService) => continue,
-            // Another finding names it.
+            // Another finding names this host.
             Err(_) if survey.ready(host).is_none() || survey.mesh.broken_between(own, host).is_some() => continue,
             Err(_) => vec![HostWarning::Unchecked],
         };

@@ -25,8 +25,8 @@ pub(super) struct Overlap {
 
 type Overlaps = BTreeSet<Overlap>;
 
-/// Asks for the lineages, unless the survey shows that every group without a descriptor is in its first incarnation,
-/// and descends only from first incarnations.
+/// Asks for the lineages, unless the survey shows that every group without a descriptor is in its first epoch, and
+/// descends only from groups in their first epochs.
 pub(super) async fn overlaps(node: &Arc<Node>, survey: &Survey, timeout: Duration) -> Result<Overlaps, ClusterError> {
     let rows = survey.answers().flat_map(|(_, report)| &report.rows);
     let mut leaders = rows.filter(|row| row.role == ReplicaRole::Leader && row.range.is_none());

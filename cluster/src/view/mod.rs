@@ -112,7 +112,7 @@ impl Cluster {
                 health.findings.iter_mut().for_each(Finding::suggest_resuming);
             }
             for finding in host_warnings::findings(&survey, warnings.await?) {
-                // The other remedies may restart a host, so an error of these comes first.
+                // The other remedies may restart a host, so an error among the hosts' warnings comes first.
                 let is_error = finding.severity == Severity::Error;
                 health.healthy &= !is_error;
                 health.findings.insert(if is_error { 0 } else { health.findings.len() }, finding);

@@ -1,4 +1,4 @@
-//! The findings about keys that have no owner, or two, or one that does not serve them.
+//! The findings about keys that have no owner, two owners, or an owner that does not serve them.
 
 use super::finding::{Finding, FindingKind};
 use super::health::Health;

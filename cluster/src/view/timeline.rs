@@ -1,4 +1,4 @@
-//! The findings about hosts that are not on the local host's timeline, or that have none.
+//! The findings about hosts that are not on the local host's timeline, or that have no timeline.
 //!
 //! Such hosts look as if they were down, and the usual remedies for a host that is down would fail or do harm.
 

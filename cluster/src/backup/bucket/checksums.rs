@@ -41,7 +41,8 @@ impl Checksums {
         let whole = match put(&stores.checked, &probe).await {
             Ok(()) => judge(put(&stores.damaging, &probe).await),
             Err(failure) if may_be_of_checksum(&failure) => {
-                // If the checksum was not the cause, its absence may be the cause of the second refusal.
+                // The checksum may not have caused the first refusal. A missing checksum may then cause a second
+                // refusal.
                 put(&stores.plain, &probe)
                     .await
                     .map_err(|second| if may_be_of_checksum(&second) { failure } else { second })?;
@@ -99,13 +100,13 @@ impl Checksums {
         Ok(support)
     }
 
-    /// The object harms nothing if it stays, as it does where deletions are denied.
+    /// A leftover probe object is harmless. The object stays in a bucket that denies deletions.
     async fn remove_probe(&self) {
         _ = self.stores.plain.delete(&self.probe).await;
     }
 }
 
-/// The store's own output has its access key.
+/// The store's own `Debug` output would show its access key.
 impl fmt::Debug for Checksums {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Checksums").field("whole", &self.whole).field("parts", &self.parts).finish_non_exhaustive()

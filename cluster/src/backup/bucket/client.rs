@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 
 /// The number of threads that hash and encrypt the parts in flight.
 const THREADS: usize = 2;
-/// How long a request may take whose failure harms nothing.
+/// The timeout of a request whose failure is harmless.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Client {
@@ -35,7 +35,7 @@ pub(super) struct Request<T>(JoinHandle<Result<T, Failure>>);
 /// The state of an object.
 pub(super) struct Object {
     pub(super) etag: Option<String>,
-    /// `None` if there are too many.
+    /// `None` if the object exceeds the size limit of the read.
     pub(super) bytes: Option<Bytes>,
 }
 
@@ -50,7 +50,7 @@ impl Client {
         })
     }
 
-    /// Fails if an earlier request has.
+    /// Fails if an earlier request has failed.
     pub(super) fn check(&self) -> io::Result<()> {
         self.failure.get().map_or(Ok(()), |failure| Err(failure.clone().into()))
     }
@@ -97,7 +97,7 @@ impl Client {
     }
 }
 
-/// The store's own output has its access key.
+/// The store's own `Debug` output would show its access key.
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client").field("failure", &self.failure).finish_non_exhaustive()
@@ -116,7 +116,8 @@ impl<T> Drop for Request<T> {
     }
 }
 
-/// Returns `None` if there is no such object. This is no HEAD request, whose refusal would not say what is missing.
+/// Returns `None` if there is no such object. The function avoids a HEAD request, because the refusal of a HEAD request
+/// would not say what is missing.
 pub(super) async fn read(store: &AmazonS3, key: &Key, bytes_max: usize) -> Result<Option<Object>, Failure> {
     let found = match store.get(key).await.map_err(Failure::from) {
         Err(failure) if failure.kind == io::ErrorKind::NotFound => return Ok(None),

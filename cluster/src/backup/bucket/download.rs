@@ -1,5 +1,5 @@
-//! Reads an object in blocks. They grow as the reader advances, so a header costs little, and a whole export few
-//! requests.
+//! Reads an object in blocks. The blocks grow as the reader advances, so a header costs little, and a whole export
+//! takes few requests.
 
 use super::client::{Client, Request};
 use super::failure::Failure;
@@ -35,7 +35,7 @@ struct Window {
     /// The offset of `block`.
     start: u64,
     block: Bytes,
-    /// The blocks that follow it, each with its end.
+    /// The blocks that follow `block`, each with its end offset.
     ahead: VecDeque<(u64, Request<Bytes>)>,
 }
 
@@ -123,7 +123,7 @@ impl DiskFile for Download {
     }
 }
 
-/// Returns all of `range`. Only one that begins at zero may reach beyond the object.
+/// Returns all of `range`. Only a range that begins at zero may reach beyond the object.
 async fn fetch(
     store: AmazonS3,
     key: Key,

@@ -1,12 +1,12 @@
 //! Keeps two backups from writing to one prefix, with a lease in the object `LOCK`.
 //!
 //! The object is empty if the lock is free. Its holder changes it every [`RENEWAL`], and every write of it is
-//! conditional on the version that the writer has seen. Another backup watches the object: it gives up if that changes,
-//! and takes over if it stays the same for [`EXPIRY`]. So no two clocks are compared. Release 0.1.4 follows the same
-//! rules, and deletes exports once it has taken over, so a holder cannot do without the renewals.
+//! conditional on the version that the writer has seen. Another backup watches the object: it gives up if the object
+//! changes, and takes over if the object stays the same for [`EXPIRY`]. So no two clocks are compared. Release 0.1.4
+//! follows the same rules, and deletes exports once it has taken over, so a holder cannot do without the renewals.
 //!
-//! Invariants: a holder begins a change only within [`TRUST`] of a renewal. It replaces the manifest only if nobody
-//! else has since it took the lock, however long it was paused.
+//! Invariants: a holder begins a change only within [`TRUST`] of a renewal. A holder replaces the manifest only if
+//! nobody else has replaced it since the holder took the lock. This rule holds however long the holder was paused.
 
 use super::client::{Client, Object, Request, read};
 use super::failure::Failure;
@@ -28,7 +28,7 @@ const EXPIRY: Duration = Duration::from_secs(30);
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// A renewal that takes longer than [`TRUST`] is repeated.
 const CONFIRM_ATTEMPTS: usize = 4;
-/// More than an owner's ID and its counter have.
+/// A size limit above the length of an owner's ID and its counter.
 const LOCK_BYTES_MAX: usize = 64;
 
 /// The condition for the next write of an object, or else what has taken that object's place.
@@ -92,7 +92,7 @@ pub(super) fn acquire(client: &Arc<Client>, store: AmazonS3, key: Key, manifest:
 }
 
 impl Lock {
-    /// Fails unless this backup holds the lock, and will for a while.
+    /// Fails unless this backup holds the lock, and will keep the lock for a while.
     pub(super) async fn confirm(&self) -> Result<(), Failure> {
         let mut lease = self.lease.lock().await;
         for _ in 0..CONFIRM_ATTEMPTS {
@@ -104,7 +104,7 @@ impl Lock {
         Err(Failure::other("the S3 server answers too slowly for the backup to keep its lock"))
     }
 
-    /// Whether `key` is that of the manifest.
+    /// Whether `key` is the manifest's key.
     pub(super) fn guards(&self, key: &Key) -> bool {
         *key == self.manifest
     }
@@ -171,7 +171,7 @@ impl Lock {
     }
 }
 
-/// The store's own output has its access key.
+/// The store's own `Debug` output would show its access key.
 impl fmt::Debug for Lock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lock").field("key", &self.key).finish_non_exhaustive()

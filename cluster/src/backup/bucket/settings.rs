@@ -15,7 +15,7 @@ const CHECKSUM: &str = "AWS_CHECKSUM_ALGORITHM";
 const ENCRYPTION: &str = "AWS_SERVER_SIDE_ENCRYPTION";
 const KMS_KEY: &str = "AWS_SSE_KMS_KEY_ID";
 const CUSTOMER_KEY: &str = "AWS_SSE_CUSTOMER_KEY_BASE64";
-/// Rides out some seconds of throttling or of a lost connection, and one request that times out.
+/// The retries outlast some seconds of throttling or of a lost connection, and one request that times out.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig { init_backoff: Duration::from_millis(250), max_backoff: Duration::from_secs(4), base: 3.0 },
     max_retries: 8,

@@ -56,7 +56,7 @@ impl Connector {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(humantime::parse_duration(&timeout).map_err(|error| format!("AWS_TIMEOUT: {error}"))?);
-        // Another crate may enable these, and they hide the size of an object.
+        // Another crate may enable these decompressors, which hide the size of an object.
         Ok(client.no_gzip().no_brotli().no_zstd().no_deflate().build()?)
     }
 }
@@ -97,7 +97,7 @@ impl Transport {
     }
 }
 
-/// Marks an error of the connection as one to repeat, unless a repeat would meet the same error.
+/// Marks a connection error as retryable, unless a retry would meet the same error.
 fn classify(error: HttpError) -> HttpError {
     let is_final = error.kind() == HttpErrorKind::InvalidRequest || is_of_certificate(&error);
     HttpError::new(if is_final { HttpErrorKind::InvalidRequest } else { HttpErrorKind::Request }, error)

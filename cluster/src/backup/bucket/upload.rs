@@ -113,7 +113,7 @@ impl DiskFile for Upload {
         }
         self.written += buf.len() as u64;
         while !buf.is_empty() {
-            // Only now, so that the last part is never empty.
+            // A full part is sent only once more bytes arrive, so that the last part is never empty.
             if self.buffer.len() == self.part_bytes {
                 self.send_part()?;
                 self.buffer.reserve_exact(self.part_bytes);

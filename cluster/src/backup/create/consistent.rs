@@ -1,4 +1,4 @@
-//! The attempt at a backup of one moment: takes the moment, exports it, and takes another if an export is lost.
+//! The attempt at a backup of one moment: takes the moment, exports it, and takes another moment if an export is lost.
 //!
 //! Invariant: the attempt succeeds only if it has an export of each group of its last moment, with that moment's state,
 //! and no other export.
@@ -14,13 +14,13 @@ use longboat_raft::GroupId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The feature level of the builds that hold and pin, and of the manifests that say so.
+/// The feature level from which hosts can hold commands and pin state, and manifests can record a consistent backup.
 pub(super) const MOMENT_LEVEL: u32 = 5;
 /// The most moments that one attempt exports.
 const MOMENTS_MAX: usize = 3;
 /// How often writes pause for one moment. They then run for as long as they have paused, and at least for a tick.
 const PAUSES_MAX: usize = 5;
-/// How long replicas first get to catch up. The time doubles while a group has no replica that does.
+/// How long replicas first get to catch up. The time doubles while a group has no replica that catches up.
 const FIRST_PATIENCE: Duration = Duration::from_secs(1);
 
 impl Attempt<'_, '_> {
@@ -109,7 +109,8 @@ impl Attempt<'_, '_> {
         }
     }
 
-    /// Returns the groups that may have merged into others, which the exports will show. Fails for any other group.
+    /// Returns the groups that may have merged into other groups. The exports will show whether they did. Fails for any
+    /// other group.
     fn spare_or_refuse(
         &self,
         lacking: Vec<(SkippedGroup, bool)>,

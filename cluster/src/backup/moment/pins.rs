@@ -57,9 +57,9 @@ pub(super) struct SessionState {
 
 /// Where the export of a pin is.
 pub(in crate::backup) enum Exported {
-    /// In the directory that was requested.
+    /// The export is in the directory that was requested.
     AsRequested(Index),
-    /// In this directory of the host, because the group has changed before the request.
+    /// The export is in this directory of the host, because the group changed before the request arrived.
     Earlier(Index, PathBuf),
 }
 
@@ -68,9 +68,9 @@ pub(in crate::backup) enum Exported {
 pub struct PinStats {
     /// The backups that have taken their moment, and are exporting it.
     pub moments: u64,
-    /// The replicas whose state of a moment is kept in a view or a file.
+    /// The number of replicas whose pinned state is kept in a view or a file.
     pub replicas: u64,
-    /// By how much the free disk space has shrunk since the oldest of these moments.
+    /// By how much the free disk space has shrunk since the oldest of the moments being exported.
     pub kept_bytes: u64,
 }
 
@@ -246,7 +246,7 @@ impl Session {
                 outcome,
             });
         }
-        // Last, so that the list has the children of the splits that the pins cover.
+        // The replicas are listed last, so that the list has the children of the splits that the pins cover.
         let running = host.registry.running().into_iter().filter(|replica| !replica.is_closed());
         let others =
             running.filter(|it| groups.binary_search(&it.group).is_err() && !host.factories.is_catalog(it.group));

@@ -24,14 +24,14 @@ use std::time::Duration;
 
 /// The least time that replicas get for their read indexes while writes are paused.
 const PATIENCE_MIN: Duration = Duration::from_millis(500);
-/// The least time that the other hosts get once every group has an answer. Their pins are the spares.
+/// The least time that the remaining hosts get once every group has an answer. The pins of those hosts serve as spares.
 const GRACE_MIN: Duration = Duration::from_millis(50);
 
 /// A proven moment. Dropping it releases its pins.
 pub(in crate::backup) struct Moment {
     /// The state of each group, and the hosts that have pinned that state, in the order in which to ask them.
     pub(in crate::backup) groups: BTreeMap<GroupId, (PinnedSpan, Vec<HostId>)>,
-    /// The groups that were deleted or retired by then.
+    /// The groups that were deleted or retired before the moment.
     pub(in crate::backup) ended: BTreeSet<GroupId>,
     lease: Arc<PinLease>,
 }
@@ -77,7 +77,7 @@ pub(in crate::backup) struct Prover<'a> {
 #[derive(Default)]
 struct Wanted {
     epoch: GroupEpoch,
-    /// An index of that epoch that was committed before the last round began.
+    /// An index in the group's epoch that was committed before the last round began.
     committed: Index,
     /// The hosts to ask, or none for all.
     hosts: Vec<HostId>,
@@ -148,7 +148,8 @@ impl<'a> Prover<'a> {
         }
     }
 
-    /// Has every replica catch up, for up to `patience`, while writes go on. Later rounds ask only those that did.
+    /// Has every replica catch up, for up to `patience`, while writes go on. Later rounds ask only the replicas that
+    /// caught up.
     pub(in crate::backup) async fn prepare(&mut self, patience: Duration) -> Readiness {
         let began = self.node.rpc().now();
         let added = self.run_round(patience, false).await;
@@ -191,7 +192,7 @@ impl<'a> Prover<'a> {
             let known = self.wanted.iter().filter(|(group, _)| !added.contains(group));
             let lacking = Vec::from_iter(known.filter_map(|(group, wanted)| wanted.failure(*group, self.survey)));
             if !lacking.is_empty() {
-                // An election takes too long for the other groups to wait.
+                // An election takes too long to keep the writes of all groups paused.
                 return Err(MomentObstacle::Unavailable(lacking));
             }
             let unsteady = self.wanted.iter().filter(|(_, wanted)| wanted.steady().next().is_none());
@@ -270,7 +271,7 @@ impl<'a> Prover<'a> {
         let mut groups = BTreeMap::new();
         for (&group, wanted) in &self.wanted {
             let mut pins = Vec::from_iter(wanted.steady());
-            // A state machine without views pauses for its save, so one replica keeps it, preferably a follower.
+            // A state machine without views pauses for its save, so one replica keeps the pin, preferably a follower.
             pins.sort_by_key(|(host, row, ..)| {
                 (row.leads && !row.has_views, *host != local, row.leads, stable_hash([group.0, host.0]))
             });
@@ -308,7 +309,8 @@ impl<'a> Prover<'a> {
     }
 }
 
-/// Passes the replies to `take`. Once that returns `true`, the other hosts get as much time again.
+/// Passes the replies to `take`. Once `take` returns `true`, the remaining hosts get as much time as has already
+/// passed.
 async fn gather<F: Future>(node: &Node, mut calls: FanOut<F>, mut take: impl FnMut(HostId, F::Output) -> bool) {
     let began = node.rpc().now();
     while let Some((host, reply)) = calls.next().await {

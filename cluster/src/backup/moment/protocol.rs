@@ -18,7 +18,7 @@ pub(super) struct Pin {
     pub(super) moment: Token,
     /// Rises with each call, so that a late call replaces no pin.
     pub(super) round: u32,
-    /// Sorted.
+    /// The groups to pin, sorted.
     pub(super) groups: Vec<GroupId>,
     /// How long the read indexes may take.
     pub(super) patience: Duration,
@@ -75,7 +75,7 @@ impl Method for Hold {
     type Reply = ();
 }
 
-/// Makes the pins at these indexes outlast later changes. The reply lists the groups for which that has succeeded.
+/// Makes the pins at these indexes outlast later changes. The reply lists the groups whose pin was kept.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Keep {
     pub(super) moment: Token,

@@ -1,4 +1,4 @@
-//! Saves the state machines without views that their pins have paused, a few at a time, into the host's spool.
+//! Saves paused state machines into the host's spool, a few at a time. Pins pause only machines without views.
 //!
 //! Invariant: every paused state machine continues, because its pin is either exported or released.
 
