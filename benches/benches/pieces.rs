@@ -20,7 +20,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// Entries of a run and payload bytes of each: a lone write, a small group's batch, a large one's, and large payloads.
+/// The entries per run and the payload bytes per entry. The cases are a single write, a small batch, a large batch, and
+/// large payloads.
 const SHAPES: [(usize, usize); 4] = [(1, 16), (16, 16), (512, 16), (64, 1024)];
 const ORIGIN: Origin = Origin { replica: ReplicaId(1), start: 42 };
 

@@ -12,7 +12,7 @@ use longboat_raft::{
     ReplicaId, Restored, Role, RunBuilder, Term, Time,
 };
 
-/// No timer has a say in what is measured.
+/// The time is fixed, so that no timer affects the measurement.
 const NOW: Time = Time(1_000_000);
 const ORIGIN: Origin = Origin { replica: ReplicaId(1), start: 42 };
 
@@ -24,7 +24,7 @@ fn chunk(entries: usize, payload: &[u8]) -> RunBuilder {
     builder
 }
 
-/// A core of a group of these voters, restored from nothing.
+/// Creates a core with an empty log, in a group with this many voters.
 fn core(replica: u64, voters: u64) -> Core {
     let member = |r| (ReplicaId(r), Member { host: HostId(r), ..Member::default() });
     let membership = Membership::from_voters((1..=voters).map(member));
@@ -33,7 +33,7 @@ fn core(replica: u64, voters: u64) -> Core {
     Core::new(config, restored, NOW).expect("a membership and nothing else")
 }
 
-/// Ends a visit, and with it what was sealed is durable and what was committed is applied.
+/// Ends the core's round: its new entries become durable, and its committed entries are applied.
 fn end_visit(core: &mut Core, out: &mut Output) {
     for _ in 0..2 {
         core.take_output(NOW, out);
@@ -48,8 +48,8 @@ fn end_visit(core: &mut Core, out: &mut Output) {
     core.trim_to(0);
 }
 
-/// A group's protocol alone: what a leader does for a chunk of proposals from its call to its commit, with itself for a
-/// majority, and what a follower does for an append from its arrival until it is durable.
+/// Measures the Raft core alone. A single-voter leader takes a chunk of proposals through to their commit. A follower
+/// takes an append from its arrival until it is durable.
 fn protocol(c: &mut Criterion) {
     for entries in [1usize, 16, 512] {
         let mut group = c.benchmark_group(format!("core, {entries} x 16 B"));
@@ -91,7 +91,7 @@ fn protocol(c: &mut Criterion) {
     }
 }
 
-/// What a worker keeps of time and of who is ready.
+/// Measures how a worker tracks deadlines and ready groups.
 fn rounds(c: &mut Criterion) {
     const SLOTS: u32 = 10_000;
     const MILLI: u64 = 1_000_000;

@@ -464,7 +464,7 @@ fn run(command: Command) -> Result<(), BoxError> {
 }
 
 fn snapshots(run: &Run<snapshot::Options>) -> Result<(), BoxError> {
-    // First of all: what is made before would be left behind.
+    // Set the limit first, because it re-executes the process and would leave behind anything created earlier.
     run.options.memory_limit.map_or(Ok(()), process::limit_memory)?;
     if run.options.interference {
         return run.report("snapshot-interference", interference::run, InterferenceReport::table);
@@ -481,7 +481,7 @@ fn print<R: Serialize>(json: bool, report: &R, table: impl FnOnce(&R) -> String)
     Ok(())
 }
 
-/// Runs `f` in `dir`, or in a new directory of the present one that is removed afterwards.
+/// Runs `f` in `dir`, or in a new directory of the current directory. The new directory is removed afterwards.
 fn in_dir(dir: Option<PathBuf>, f: impl FnOnce(&Path) -> Result<(), BoxError>) -> Result<(), BoxError> {
     let made = match &dir {
         Some(_) => None,

@@ -11,7 +11,7 @@ use std::io::Write as _;
 /// Median and 99th percentile, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Quantiles {
-    /// Half are faster.
+    /// The median.
     pub p50: f64,
     /// The 99th percentile.
     pub p99: f64,
@@ -35,7 +35,8 @@ pub struct Latencies(Histogram<u64>);
 
 impl Default for Latencies {
     fn default() -> Self {
-        // From 100 ns to 100 s with three digits. What lies outside is counted at the border.
+        // The histogram covers 100 ns to 100 s with three digits. A value outside this range counts as the nearest
+        // bound.
         Self(Histogram::new_with_bounds(100, 100_000_000_000, 3).expect("valid bounds"))
     }
 }
@@ -46,7 +47,7 @@ impl Latencies {
         self.0.saturating_record_n(nanos, operations);
     }
 
-    /// Adds the latencies of another.
+    /// Adds the latencies of `other`.
     pub fn merge(&mut self, other: &Self) {
         self.0.add(&other.0).expect("the same bounds");
     }

@@ -13,11 +13,10 @@ use testkit::until;
 const CALLS: u64 = 200;
 /// Proposals of one call; the second measurement has twice as many.
 const BATCH: usize = 250;
-/// Allocations that a call may take, whatever its size: three hosts, each with a frame in and out, a run, a journal
-/// record, a visit or two and what is handed to apply.
+/// The most allocations of a call, whatever its size. Each of three hosts needs a frame in and out, a run, a journal
+/// record, one or two rounds and a batch for the apply worker.
 const PER_CALL_MAX: u64 = 100;
-/// Of a proposal more in a call, the share of an allocation that it may cost: for buffers that grow to twice their
-/// size.
+/// The most allocations per additional proposal in a call. This allows for buffers that double in size.
 const PER_PROPOSAL_MAX: f64 = 0.02;
 const ROUNDS_MAX: usize = 30;
 const TIMEOUT: Duration = Duration::from_secs(30);

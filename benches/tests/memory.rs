@@ -10,15 +10,16 @@ use longboat_bench::scenarios::restart::write_everywhere;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Groups, each with three replicas: as many as make buffers that a burst has left behind worth giving back.
+/// The number of groups, each with three replicas. With this many groups, hosts free the buffers that a burst leaves
+/// behind.
 const GROUPS: usize = 3_000;
 const REPLICAS: usize = 3 * GROUPS;
-/// Bytes that one takes, with its state machine, its share of what three hosts have in any case, and what tables of
-/// twice the room leave empty.
+/// The most bytes per replica. This includes its state machine, its share of the hosts' fixed memory, and the unused
+/// half of tables.
 const REPLICA_BYTES_MAX: usize = 2_700;
 /// How long the groups may take to quiesce, and their hosts to free their buffers.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Between two looks.
+/// The time between two polls.
 const LOOK: Duration = Duration::from_millis(100);
 
 #[test]

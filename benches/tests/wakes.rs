@@ -10,10 +10,9 @@ use testkit::until;
 const WRITES: u64 = 20;
 /// The best turn counts, because heartbeats also wake threads, and a busy machine has more of them between two writes.
 const TURNS_MAX: usize = 500;
-/// Threads that are woken for one write, its client's among them: the leader's thread and its log writer, those of both
-/// followers, the leader's by each acknowledgement, and the client's. That is nine; the next append tells the followers
-/// of the commit. A tenth is the leader's by its own disk, if that was slower than a follower's: of the fewest it is
-/// not.
+/// The most thread wakeups for one write. The leader and both followers each wake a worker and a log writer. Each
+/// acknowledgement wakes the leader again, and the result wakes the client. The next append tells the followers of the
+/// commit. If the leader's disk is slower than a follower's, it causes a tenth wakeup, but not in the best turn.
 const WAKES_MAX: f64 = 9.0;
 const TIMEOUT: Duration = Duration::from_secs(30);
 

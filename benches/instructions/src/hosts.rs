@@ -26,8 +26,8 @@ const MILLI: u64 = 1_000_000;
 /// The rounds in which leaders are elected, and then settle: longer than any election timeout.
 const ELECTION_ROUNDS: u64 = 300;
 const ELECTION_ROUND_NANOS: u64 = 10 * MILLI;
-/// Above the records of every load, and below those that use huge pages. For these, rustix looks up the page size and
-/// reads the vDSO on the way, which valgrind has unmapped.
+/// This limit is above the record size of every load, and below the size at which records use huge pages. For huge
+/// pages, rustix looks up the page size and so reads the vDSO, which valgrind has unmapped.
 const RECORD_BYTES_MAX: usize = 96 << 10;
 const JOB_STEP_BYTES: usize = 64 << 20;
 
@@ -38,7 +38,7 @@ pub(crate) struct Hosts {
     jobs: Arc<Jobs>,
 }
 
-/// Stands still during a round.
+/// A clock that stands still during a round.
 struct RoundClock(AtomicU64);
 
 impl Clock for RoundClock {

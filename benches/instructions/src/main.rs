@@ -49,7 +49,7 @@ fn main() -> ExitCode {
     let mut hosts = Hosts::start(GROUPS);
     let mut clients = Clients::new(hosts.elect(), load.operation, load.clients);
     run(&mut hosts, &mut clients, load, WARM_UP_REQUESTS);
-    // Meanwhile callgrind's instrumentation is switched on, which would make the set-up take most of a minute.
+    // Callgrind's instrumentation is switched on only now, because it would make the set-up take most of a minute.
     println!("ready");
     std::io::read_to_string(std::io::stdin()).expect("the input is empty");
     run(&mut hosts, &mut clients, load, CACHE_FILL_REQUESTS);

@@ -39,16 +39,17 @@ pub struct ClientConfig {
     pub reads_percent: usize,
     /// The command.
     pub payload: &'static [u8],
-    /// Operations per second of one client thread, spread over its groups in turn; `None` for as fast as they complete.
+    /// The operations per second of one client thread, spread over its groups in turn. With `None`, each operation is
+    /// replaced as soon as it completes.
     pub rate: Option<f64>,
 }
 
-/// What tells clients when to count and when to end.
+/// The flags that tell clients when to count and when to stop.
 #[derive(Debug, Default)]
 pub struct Phase {
-    /// Completions are counted while this holds.
+    /// Completions are counted while this flag is set.
     pub counting: AtomicBool,
-    /// The clients end.
+    /// Tells the clients to stop.
     pub stop: AtomicBool,
 }
 
@@ -68,7 +69,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Adds another client's.
+    /// Adds the counts of another client.
     pub fn merge(&mut self, other: Self) {
         self.proposals += other.proposals;
         self.reads += other.reads;
@@ -111,7 +112,8 @@ impl Wake for LaneWaker {
             lanes.push(self.lane);
             lanes.len() == 1
         };
-        // Whoever finds the list empty unparks; the client takes the whole list before it parks again.
+        // The waker that finds the list empty unparks the client. The client takes the whole list before it parks
+        // again.
         if first {
             self.list.client.unpark();
         }
@@ -128,7 +130,7 @@ struct Lane {
     leader: usize,
     proposals: VecDeque<Call>,
     reads: VecDeque<Call>,
-    /// Operations that are due and not called yet, and since when, if that matters.
+    /// The number of operations that are due but not submitted yet.
     owed: usize,
     due: Option<Instant>,
     /// Operations called so far, modulo 100: decides which are reads.
@@ -144,7 +146,7 @@ struct Client {
     counts: Counts,
     /// Lanes whose last call was refused.
     refused: Vec<u32>,
-    /// Of an open loop: when it began, and how many operations have become due.
+    /// The start time of an open loop. `paced` counts the operations that have become due.
     began: Instant,
     paced: u64,
 }
@@ -198,7 +200,7 @@ impl Client {
         self.counts
     }
 
-    /// Makes operations due whose time has come, in one lane after the other.
+    /// Assigns the operations whose scheduled time has come to the lanes in turn.
     fn pace(&mut self, due: &mut Vec<u32>) {
         let Some(rate) = self.config.rate else { return };
         let now = Instant::now();
@@ -215,7 +217,7 @@ impl Client {
         self.paced = self.paced.max(target);
     }
 
-    /// Takes what is completed in a lane, and calls as many operations again.
+    /// Collects a lane's completed operations, and submits as many new operations.
     fn visit(&mut self, number: u32, counting: bool) {
         let lane = &mut self.lanes[number as usize];
         // Cleared before the batches are polled: a completion after this puts the lane on the list again.
@@ -240,8 +242,8 @@ impl Client {
     }
 }
 
-/// The oldest batch, if it is completed. If not, the waker stays with it: batches complete in order, so no other needs
-/// it.
+/// Takes the oldest batch if it has completed, and otherwise gives it the waker. Batches complete in order, so later
+/// batches need no waker.
 fn next_completed(calls: &mut VecDeque<Call>, waker: &Waker) -> Option<(Vec<Result<u64, RequestError>>, Instant)> {
     let oldest = calls.front_mut()?;
     match Pin::new(&mut oldest.results).poll(&mut Context::from_waker(waker)) {
@@ -255,7 +257,7 @@ fn next_completed(calls: &mut VecDeque<Call>, waker: &Waker) -> Option<(Vec<Resu
 }
 
 impl Lane {
-    /// Counts what is completed. What is not gets the waker. Returns whether operations failed.
+    /// Counts the completed operations, and registers the waker for the rest. Returns whether any operation failed.
     fn take_completed(&mut self, now: Instant, counting: bool, replace: bool, counts: &mut Counts) -> bool {
         let mut any_failed = false;
         let queues = [(&mut self.proposals, &mut counts.proposals), (&mut self.reads, &mut counts.reads)];
@@ -285,7 +287,7 @@ impl Lane {
             let count = self.owed.min(config.call_max);
             let turns = |lane: &Self| (lane.turn..lane.turn + count).filter(|t| t % 100 < config.reads_percent).count();
             let reads = turns(self);
-            // What a refusal leaves uncalled stays owed.
+            // After a refusal, the operations that were not submitted stay due.
             self.call_reads(reads)?;
             self.owed -= reads;
             self.call_proposals(count - reads, config.payload)?;

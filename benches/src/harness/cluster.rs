@@ -14,14 +14,14 @@ use std::time::{Duration, Instant};
 
 /// Replicas of each group, and hosts of a cluster unless it is configured with more.
 pub const HOSTS: usize = 3;
-/// Between two looks for leaders that are not elected yet.
+/// The time between two polls for leaders.
 const LEADER_LOOK: Duration = Duration::from_millis(2);
-/// After this long without a leader somewhere, the run is given up.
+/// The run fails if a group has no leader after this long.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long hosts may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What can fail around a run. Shown to a person, never matched on.
+/// Any error of a benchmark run. The error is only displayed, and never matched on.
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// How the hosts and groups are set up. Zeros leave the engine's default.
@@ -88,9 +88,9 @@ pub struct Cluster<S: Machine> {
 pub struct HostFigures {
     /// Frames sent.
     pub frames_sent: u64,
-    /// Bytes of those.
+    /// The bytes of the sent frames.
     pub bytes_sent: u64,
-    /// Silent replicas.
+    /// The number of quiesced replicas.
     pub silent: u64,
     /// How often the hosts' threads were woken.
     pub wakes: u64,
@@ -119,7 +119,7 @@ impl<S: StateMachine + Default> Cluster<S> {
         Self::open(config)
     }
 
-    /// As [`Cluster::start`], with hosts that may have been there before: their replicas go on where they stopped.
+    /// As [`Cluster::start`], but the hosts may have existing directories. Their replicas then resume.
     ///
     /// # Errors
     /// As [`Cluster::start`].
@@ -162,7 +162,7 @@ impl<S: Machine> Cluster<S> {
     /// Waits until one pass finds a leader in every group. Returns the number of groups without one at `deadline`.
     pub fn await_leaders(&self, deadline: Instant) -> usize {
         let mut from = 0;
-        // Each pass starts at the group that ended the last one, so that most passes are short.
+        // Each pass starts at the group where the previous pass stopped, so that most passes are short.
         while let Some(group) = (from..self.groups.len()).chain(0..from).find(|&group| !self.has_leader(group)) {
             if Instant::now() >= deadline {
                 return (0..self.groups.len()).filter(|&group| !self.has_leader(group)).count();
@@ -246,7 +246,7 @@ impl<S: Machine> Cluster<S> {
     /// Closes the hosts and removes their directories.
     ///
     /// # Errors
-    /// The first host's that does not close, or a directory that can't be removed.
+    /// If a host does not close, or a directory can't be removed.
     pub fn close(self) -> Result<(), BoxError> {
         let dirs = self.dirs.clone();
         self.stop()?;
@@ -259,10 +259,10 @@ impl<S: Machine> Cluster<S> {
     /// Closes the hosts and leaves their directories, to be opened again.
     ///
     /// # Errors
-    /// The first host's that does not close.
+    /// If a host does not close.
     pub fn stop(self) -> Result<(), BoxError> {
         drop(self.groups);
-        // All at once, or the remaining hosts would hold elections.
+        // Close all hosts at once, or the remaining hosts would hold elections.
         on_each(&self.hosts, |_, host| host.close(CLOSE_TIMEOUT)).into_iter().collect::<Result<(), _>>()?;
         Ok(())
     }
@@ -272,7 +272,7 @@ impl<S: Machine> Cluster<S> {
         self.hosts[host].local_address()
     }
 
-    /// The others reach a host at `address` from now on: present connections to it are given up.
+    /// Makes the other hosts reach `host` at `address` from now on. Their current connections to `host` are dropped.
     pub fn reroute(&self, host: usize, address: SocketAddr) {
         for (n, other) in self.hosts.iter().enumerate() {
             if n != host {
@@ -284,7 +284,7 @@ impl<S: Machine> Cluster<S> {
     /// Stops one host abruptly and for good, and waits until the others lead all groups.
     ///
     /// # Errors
-    /// When it does not close, or a group finds no leader.
+    /// When the host does not close, or a group finds no leader.
     pub fn close_host(&mut self, host: usize) -> Result<(), BoxError> {
         self.hosts[host].abort()?;
         self.closed = Some(host);
@@ -335,7 +335,7 @@ fn open_host(config: &ClusterConfig, id: u64, dir: &Path) -> Result<NodeHost, Bo
     Ok(builder.open()?)
 }
 
-/// The system chose the ports: now everyone can be told. Returns the relays that delay the traffic, if any.
+/// Tells every host the ports that the system chose for its peers. Returns the relays that delay the traffic, if any.
 pub(crate) fn introduce(hosts: &[NodeHost], round_trip: Duration) -> Result<Vec<Relay>, BoxError> {
     let mut relays = Vec::new();
     for (n, target) in hosts.iter().enumerate() {
@@ -373,8 +373,7 @@ fn on_each<T: Send>(hosts: &[NodeHost], work: impl Fn(usize, &NodeHost) -> T + S
     })
 }
 
-/// Starts all groups, on all hosts at once, each host's replicas in one batch. Those that were there before are
-/// resumed.
+/// Starts all groups, on all hosts at once, each host's replicas in one batch. Existing replicas are resumed.
 fn start_groups<S: Machine>(
     config: &ClusterConfig,
     hosts: &[NodeHost],

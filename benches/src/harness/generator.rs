@@ -24,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 const TICK: Duration = Duration::from_micros(1);
 /// The most requests that are sent on a schedule before results are collected again.
 const BURST_MAX: u64 = 4096;
-/// The lag that the open loop's timer explains. Any more counts as latency, so that a stall is not hidden.
+/// The lag that the open loop's timer can cause. Further lag counts as latency, so that a stall is not hidden.
 const TIMER_LAG: Duration = Duration::from_millis(2);
 
 /// Running clients. Dropping the generator stops them and abandons their requests.
@@ -106,7 +106,7 @@ pub struct Tally {
     pub proposals: u64,
     /// Completed reads.
     pub reads: u64,
-    /// The latencies of both.
+    /// The latencies of proposals and reads.
     pub latencies: Latencies,
     /// Failed requests by cause.
     pub errors: BTreeMap<&'static str, u64>,
@@ -388,7 +388,7 @@ impl std::fmt::Debug for Targets {
     }
 }
 
-/// The leader of a group, or else the last known one, whose position is in `known`.
+/// Returns a group's leader, or else its last known leader, whose position is in `known`.
 fn leader<'a, S: Machine>(handles: &'a [Group<S>; HOSTS], known: &AtomicU8) -> &'a Group<S> {
     let last = &handles[usize::from(known.load(Ordering::Relaxed))];
     if last.is_leader() {

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 pub struct Class {
     /// Positions among the cluster's groups.
     pub groups: Range<usize>,
-    /// The load of each of them.
+    /// The load on each of the groups.
     pub config: ClientConfig,
     /// Client threads; the groups are divided among them.
     pub threads: usize,
@@ -42,7 +42,7 @@ impl Measured {
     }
 }
 
-/// Everything that is read at both ends of the measured time.
+/// The counters that are read at the start and the end of the measurement.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     at: Instant,
@@ -56,7 +56,7 @@ impl Sample {
     }
 }
 
-/// Puts load on the classes for `warmup` and then `duration` seconds, of which the latter are counted.
+/// Runs the load of the classes for `warmup` seconds, and then measures it for `duration` seconds.
 pub fn measure(cluster: &Cluster<Counter>, classes: &[Class], warmup: f64, duration: f64) -> Measured {
     let phase = Arc::new(Phase::default());
     let clients: Vec<Vec<_>> = classes.iter().map(|class| spawn_clients(cluster, class, &phase)).collect();

@@ -9,22 +9,22 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Instant;
 
-/// Bytes of the probe's file: that of a journal segment.
+/// The size of the probe's file, which equals the size of a journal segment.
 const FILE_BYTES: u64 = 64 << 20;
 /// Bytes of one small write: a journal's block.
 const BLOCK_BYTES: usize = 4096;
 /// Bytes of one large write.
 const STREAM_WRITE_BYTES: usize = 4 << 20;
-/// Syncs timed. Enough for a p99, a few hundred milliseconds on a good disk.
+/// The number of timed syncs. They are enough for a p99, and take a few hundred milliseconds on a good disk.
 const SYNCS: u64 = 2_000;
 /// Passes over the file when bandwidth is measured.
 const STREAM_PASSES: u64 = 8;
 /// Round trips timed.
 const ROUND_TRIPS: u32 = 20_000;
-/// Bytes of a message that goes round.
+/// The size of a message in the round-trip probe.
 const MESSAGE_BYTES: usize = 64;
 
-/// What the machine allows.
+/// The raw disk and network speed of the machine.
 #[derive(Clone, Debug, Serialize)]
 pub struct Probe {
     /// A 4 KiB write and `fdatasync` into blocks that were written before.
@@ -141,7 +141,7 @@ fn rate(bytes: u64, begun: Instant) -> f64 {
     bytes as f64 / 1e6 / begun.elapsed().as_secs_f64()
 }
 
-/// Writes a new file and syncs it: what saving comes down to.
+/// Writes a new file and syncs it, as the baseline for saving a snapshot.
 ///
 /// # Errors
 /// When the directory can't be used.
@@ -159,7 +159,7 @@ pub fn write(dir: &Path, bytes: u64) -> io::Result<f64> {
     Ok(rate)
 }
 
-/// Sends bytes over loopback TCP into a new file and syncs it: what a transfer comes down to.
+/// Sends bytes over loopback TCP into a new file and syncs it, as the baseline for a snapshot transfer.
 ///
 /// # Errors
 /// When the directory or loopback can't be used.
@@ -187,7 +187,8 @@ pub fn transfer(dir: &Path, bytes: u64) -> io::Result<f64> {
     Ok(rate)
 }
 
-/// Reads a file that was just written, checks it with CRC32C and copies it: what recovering comes down to.
+/// Reads a file that was just written, checks it with CRC32C and copies it, as the baseline for recovering from a
+/// snapshot.
 ///
 /// # Errors
 /// When the directory can't be used.

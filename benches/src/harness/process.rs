@@ -26,7 +26,7 @@ pub struct Memory {
     pub peak_kb: u64,
 }
 
-/// Reads the memory figures from the kernel; zeros where it does not tell.
+/// Reads the memory figures from the kernel. A figure that the kernel does not report is zero.
 pub fn memory() -> Memory {
     memory_of(std::process::id())
 }
@@ -37,19 +37,19 @@ pub fn memory_of(process: u32) -> Memory {
     Memory { resident_kb: status_kb(&status, "VmRSS:"), peak_kb: status_kb(&status, "VmHWM:") }
 }
 
-/// The peak is counted anew from here on, where the kernel allows that.
+/// Resets the process's peak memory, if the kernel allows it.
 pub fn forget_peak() {
     // Writing 5 resets the peak, see proc(5); otherwise it covers the whole process lifetime.
     let _ = std::fs::write("/proc/self/clear_refs", "5");
 }
 
-/// What says that a process runs under a limit of memory already.
+/// The environment variable that marks a process which already runs under a memory limit.
 const LIMITED: &str = "LONGBOAT_BENCH_LIMITED";
-/// Bytes of the stack of each thread of a limited process: stacks count whether they are touched or not.
+/// The stack size of each thread under a memory limit. A stack counts towards the limit even if it is untouched.
 const STACK_BYTES: u64 = 512 << 10;
 
-/// Begins this process anew with so many bytes of private memory and no more, whether it touches them or not. Returns
-/// in the process that has begun anew.
+/// Re-executes this process with a limit of `bytes` of private memory, touched or not. Returns in the re-executed
+/// process.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -63,7 +63,7 @@ pub fn limit_memory(bytes: u64) -> std::io::Result<()> {
         let maximum = getrlimit(resource).maximum;
         setrlimit(resource, Rlimit { current: Some(bytes), maximum })?;
     }
-    // The stacks of threads are as large as that of the process may be when it begins, or as this says.
+    // A thread's stack size comes from the process's stack limit at startup, or from `RUST_MIN_STACK`.
     let mut again = std::process::Command::new(std::env::current_exe()?);
     again.args(std::env::args_os().skip(1)).env(LIMITED, "1").env("RUST_MIN_STACK", STACK_BYTES.to_string());
     Err(again.env("MALLOC_ARENA_MAX", "4").exec())
@@ -74,13 +74,13 @@ fn status_kb(status: &str, key: &str) -> u64 {
     line.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
-/// Whether files under `dir` live in memory, where a sync costs nothing and a figure says nothing.
+/// Whether the files under `dir` are kept in memory. Syncs are then free, so the results are meaningless.
 pub fn is_in_memory(dir: &Path) -> bool {
     const TMPFS_MAGIC: i64 = 0x0102_1994;
     rustix::fs::statfs(dir).is_ok_and(|fs| fs.f_type == TMPFS_MAGIC)
 }
 
-/// Bytes that the files under `dir` take on the disk. What vanishes meanwhile is not counted.
+/// Bytes that the files under `dir` take on the disk. Files that are deleted during the scan are not counted.
 pub fn disk_bytes(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
     let of = |entry: std::fs::DirEntry| match entry.metadata() {

@@ -31,7 +31,7 @@ pub struct RoleUse {
 }
 
 impl ThreadTimes {
-    /// Reads the times of all threads. One that ends meanwhile is left out.
+    /// Reads the times of all threads. A thread that ends during the read is left out.
     pub fn read() -> Self {
         let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
         Self(tasks.filter_map(|task| parse(&std::fs::read_to_string(task.path().join("stat")).ok()?)).collect())
@@ -42,7 +42,8 @@ impl ThreadTimes {
         Self(self.0.iter().filter(|(_, time)| time.host == Some(host)).map(|(id, time)| (*id, time.clone())).collect())
     }
 
-    /// The use since `earlier`, which was `elapsed_s` and `operations` ago.
+    /// The CPU use since the sample `earlier`. In between, `elapsed_s` seconds have passed and `operations` have
+    /// completed.
     pub fn since(&self, earlier: &Self, elapsed_s: f64, operations: u64) -> BTreeMap<String, RoleUse> {
         let cores = |ticks: u64| ticks as f64 / rustix::param::clock_ticks_per_second() as f64 / elapsed_s;
         let mut roles = BTreeMap::<String, RoleUse>::new();

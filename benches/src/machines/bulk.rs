@@ -6,9 +6,9 @@ use longboat::{Codec, CodecError, Index, MachineError, Payload, StateMachine};
 use std::io;
 use std::sync::LazyLock;
 
-/// Bytes of a generated block: each begins with its number and the state's, then comes a pattern.
+/// The size of a generated block. A block begins with its own number and the state's numbers, followed by a pattern.
 const BLOCK_BYTES: usize = 256 << 10;
-/// Bytes of those numbers.
+/// The size of the numbers at the start of a block.
 const HEAD_BYTES: usize = 24;
 
 /// The pattern. It does not compress.
@@ -20,9 +20,9 @@ static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| {
 /// What is proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BulkCommand {
-    /// The state has so many bytes from now on.
+    /// Sets the size of the state, in bytes.
     Resize(u64),
-    /// Nothing but bytes in the log.
+    /// Takes space in the log, and has no other effect.
     Noise(&'static [u8]),
     /// A decoded `Noise` command, without its bytes.
     Heard,

@@ -3,7 +3,7 @@
 use longboat::{Index, MachineError, StateMachine};
 use std::io;
 
-/// A place in the history: how many commands came before and with it, and the hash of all of them in order.
+/// A position in the history: the number of commands through that position, and their hash in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Link {
     /// Commands so far.
@@ -36,7 +36,8 @@ impl Acknowledged {
         &self.0
     }
 
-    /// Keeps only the longest link, which proves the others once one history was seen to have them all.
+    /// Keeps only the longest link. Once a history is known to have all links, the longest link proves the shorter
+    /// links.
     pub(crate) fn set_verified(&mut self) {
         self.0 = Vec::from_iter(self.0.iter().copied().max_by_key(|link| link.count));
     }
@@ -54,7 +55,7 @@ impl StateMachine for Chain {
     type Output = Link;
     /// The number of commands of a prefix.
     type Query = u64;
-    /// The last link of that prefix, or of the whole history where it is shorter.
+    /// The last link of the queried prefix, or of the whole history if the history is shorter.
     type Answer = Link;
 
     fn apply(&mut self, _index: Index, serial: u64) -> Result<Link, MachineError> {

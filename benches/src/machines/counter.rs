@@ -7,13 +7,13 @@ use std::io;
 /// A command of a given size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
-    /// As it is proposed: all proposals of a run share these bytes, each is copied into the log.
+    /// The proposed form. All proposals of a run share these bytes, and each proposal copies them into the log.
     Sent(&'static [u8]),
-    /// As it is applied: looked at where it lies in the log.
+    /// The applied form, which is read from the log without a copy.
     Received {
         /// The number of bytes.
         len: u64,
-        /// First and last byte: proof that they were read.
+        /// The first and last byte, which prove that the payload was read.
         ends: u64,
     },
 }

@@ -20,7 +20,8 @@ pub struct Stored {
 }
 
 impl Stored {
-    /// The state machine of `group` in `db`. Without one it stores nothing, and shows the engine's own cost.
+    /// The state machine of `group` in `db`. Without a database, the state machine stores nothing, and shows the
+    /// engine's own cost.
     pub fn new(db: Option<Arc<DB>>, group: GroupId) -> Self {
         Self { db, group, applied: Index::ZERO, value: Vec::new() }
     }

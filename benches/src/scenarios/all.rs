@@ -73,7 +73,7 @@ const RUNS: &[(&str, &str)] = &[
     ("replicas replaced", "replace --groups 200"),
 ];
 
-/// Fields that the table shows, where a run has them, with what they are called there. A slash descends into an object.
+/// The fields that the table shows if a run has them, each with its label. A slash descends into an object.
 const COLUMNS: &[(&str, &str)] = &[
     ("proposals_per_s", "proposals/s"),
     ("reads_per_s", "reads/s"),
@@ -235,7 +235,7 @@ impl Outcome {
         path.try_fold(first, |object, name| object.get(name))?.as_f64()
     }
 
-    /// What the table shows of it. The machine's own figures have names that say what they are.
+    /// The figures of this run that the table shows. The machine's own figures keep their descriptive names.
     fn shown(&self) -> Vec<(&str, f64)> {
         if self.arguments == "probe" {
             return flat(&self.report);

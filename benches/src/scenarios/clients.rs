@@ -29,7 +29,8 @@ const SURGE_FACTOR: f64 = 5.0;
 const RECOVERED_SHARE: f64 = 0.9;
 /// The seconds for which that share must hold on average, so that one burst does not count.
 const RECOVERED_SECONDS: usize = 3;
-/// Followers have caught up if they lack the ordinary load of at most this many seconds. Some is always in transit.
+/// Followers have caught up if they lack the ordinary load of at most this many seconds. Some load is always in
+/// transit.
 const CAUGHT_UP_S: f64 = 0.1;
 
 /// The cluster and its load.
@@ -317,7 +318,7 @@ impl<'a, S: Loadable> Loaded<'a, S> {
     }
 }
 
-/// The number of the first second, from 1, in which the rate is back and after which it stays.
+/// Returns the first second, counted from 1, in which the rate has recovered and stays recovered.
 fn recovery(after_per_s: &[f64], before_per_s: f64) -> Option<usize> {
     let needed = RECOVERED_SHARE * before_per_s;
     let is_back = |rates: &[f64]| rates[0] >= needed && rates.iter().sum::<f64>() >= needed * rates.len() as f64;

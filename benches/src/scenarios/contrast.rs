@@ -65,20 +65,20 @@ pub struct ContrastReport {
     pub groups: u32,
     /// Bytes of a command.
     pub payload: usize,
-    /// Proposals under way per group, before.
+    /// Proposals in flight per group in the first measurement.
     pub inflight: u32,
-    /// Completed proposals per second before, of all groups.
+    /// Completed proposals per second of all groups in the first measurement.
     pub before_per_s: f64,
     /// Completed proposals per second with one thing made worse. For `skewed`, this includes the hot group.
     pub worse_per_s: f64,
-    /// The latter over the former.
+    /// `worse_per_s` divided by `before_per_s`.
     pub throughput_ratio: f64,
     /// 99th percentile of latency before, in microseconds.
     pub before_p99_us: f64,
     /// 99th percentile of latency with one thing made worse, in microseconds. For `skewed`, this excludes the hot
     /// group.
     pub worse_p99_us: f64,
-    /// The latter over the former.
+    /// `worse_p99_us` divided by `before_p99_us`.
     pub p99_ratio: f64,
     /// Memory of the process before, in MB.
     pub before_rss_mb: f64,

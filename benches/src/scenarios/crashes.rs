@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 const HOSTS: [u64; 3] = [1, 2, 3];
 /// The groups of `kill`.
 const KILL_GROUPS: u64 = 16;
-/// How long its hosts run under load.
+/// How long the hosts of `kill` run under load before each kill.
 const LIFE_MS: std::ops::Range<u64> = 100..1500;
 /// The host that requests the replacements first, and is killed.
 const CALLER: u64 = 2;
@@ -36,7 +36,8 @@ const RETRIES_MAX: u32 = 1000;
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 /// Long, because the new replica may need the entire state.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Applied entries between snapshots: few, so that kills interrupt some, and new replicas receive one.
+/// The applied entries between snapshots. The number is small, so that kills interrupt saves and new replicas need a
+/// snapshot.
 const SNAPSHOT_ENTRIES: u64 = 200;
 
 /// How often.
@@ -105,7 +106,7 @@ pub struct ReplaceReport {
     pub seconds: f64,
     /// Groups whose replica was replaced.
     pub replaced: u64,
-    /// Of these, those that were under way when the caller died, and were ended by another's call.
+    /// The replacements that were unfinished when the first caller died, and that the second caller completed.
     pub resumed: u64,
     /// Calls that were refused without effect, and retried.
     pub retries: u64,

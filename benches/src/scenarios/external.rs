@@ -1,5 +1,5 @@
-//! External clients of the range store: many at once, many in turn, and beside a host without replicas their rate and
-//! their recovery from an outage.
+//! Measures external clients of the range store: many at once, and many in turn. Their rate and their recovery from an
+//! outage are compared with a host without replicas.
 
 mod outage;
 pub(crate) mod processes;
@@ -21,10 +21,10 @@ const ROWS: u32 = 16_000;
 const VALUE_BYTES: usize = 128;
 /// The clients that come and go together. Half of them are in a process that is killed.
 const WAVE: u32 = 50;
-/// A host's memory has levelled off if its peak in the last third of the waves is at most this times that in the
-/// second.
+/// A host's memory has levelled off if its peak grows by at most this factor from the second third of the waves to the
+/// last third.
 const GROWTH_MAX: f64 = 1.15;
-/// Fewer clients end before the hosts' caches are full.
+/// A run with fewer clients than this ends before the hosts' caches are full.
 const LEVELLING_CLIENTS_MIN: u32 = 5_000;
 
 /// The options of `external-clients`.
@@ -61,7 +61,7 @@ pub struct Rates {
     pub external_per_s: f64,
     /// Through a host without replicas.
     pub host_per_s: f64,
-    /// The first over the second, by pair.
+    /// The external client's rate divided by the host's rate, for each pair of measurements.
     pub ratio: f64,
 }
 

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 /// The command of a probe.
 const PAYLOAD: &[u8] = &[7; 128];
-/// The time between two writes to a probed group, and between two polls for leaders. Writes overlap, so that one that
-/// was forwarded to the lost host does not delay the next.
+/// The time between two writes to a probed group, and between two polls for leaders. Writes overlap, so that a write
+/// that was forwarded to the lost host does not delay the next.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// In commands and replies: no host, or no group.
 const NONE: u64 = 0;

@@ -34,7 +34,7 @@ const BURST_INTERVAL: Duration = Duration::from_millis(10);
 /// The commands that wait for a hung disk, in MiB.
 const BACKLOG_MIB: usize = 70;
 const SLOW_SYNC: Duration = Duration::from_millis(300);
-/// The groups that lose their quorum, for each that keeps it.
+/// The number of groups that lose their quorum, per group that keeps its quorum.
 const LOST_PER_GROUP: u64 = 250;
 
 /// The fault.

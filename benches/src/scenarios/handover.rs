@@ -204,7 +204,7 @@ pub struct TransferReport {
     pub led_by_target: u64,
     /// Writes that were acknowledged, from before the transfers until after them.
     pub writes: u64,
-    /// Of these, while leadership moved.
+    /// The acknowledged writes while leadership moved.
     pub writes_meanwhile: u64,
     /// Writes that were refused without effect, and retried.
     pub writes_repeated: u64,

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 const QUIESCE_AFTER_MS: u64 = 2_000;
 /// The time between two polls for quiescence.
 const LOOK: Duration = Duration::from_millis(50);
-/// After this long with a group awake the run is given up.
+/// The run fails if a group is still awake after this long.
 const QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Awake groups are left alone for this long before they are measured.
 const SETTLE: Duration = Duration::from_secs(2);
@@ -84,7 +84,7 @@ impl IdleReport {
     }
 }
 
-/// Everything that is read at both ends of the measured time.
+/// The counters that are read at the start and the end of the measurement.
 struct Sample {
     at: Instant,
     cpu: Duration,

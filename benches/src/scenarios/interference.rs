@@ -26,9 +26,9 @@ const GROUPS: usize = 48;
 const SAVED: usize = 8;
 /// Proposals under way in each group while the top load is found.
 const TOP_INFLIGHT: usize = 256;
-/// Seconds of that.
+/// The seconds spent on finding the top load.
 const TOP_SECONDS: f64 = 3.0;
-/// Between two bursts of the open load: each is for one group in turn.
+/// The time between two bursts of the open-loop load. The bursts go to the groups in turn.
 const BURST: Duration = Duration::from_micros(250);
 /// Bytes of a proposal.
 static NOISE: [u8; 16] = [7; 16];
@@ -45,21 +45,21 @@ pub struct InterferenceReport {
     pub bytes: u64,
     /// Proposals per second that the groups can do.
     pub top_per_s: f64,
-    /// Proposals per second that were made: half of that.
+    /// Proposals per second that were submitted: half of `top_per_s`.
     pub offered_per_s: f64,
     /// Median latency without snapshots, in microseconds.
     pub before_p50_us: f64,
-    /// 99th percentile of that.
+    /// 99th percentile of latency without snapshots, in microseconds.
     pub before_p99_us: f64,
     /// Median latency while snapshots are saved.
     pub during_p50_us: f64,
-    /// 99th percentile of that.
+    /// 99th percentile of latency while snapshots are saved, in microseconds.
     pub during_p99_us: f64,
-    /// The latter 99th percentile over the former.
+    /// `during_p99_us` divided by `before_p99_us`.
     pub p99_ratio: f64,
     /// Snapshots saved meanwhile.
     pub snapshots: u64,
-    /// Bytes of these per second, in millions.
+    /// The rate at which snapshots were saved, in MB/s.
     pub saved_mb_s: f64,
     /// Proposals that failed.
     pub errors: u64,
@@ -99,7 +99,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<InterferenceReport, BoxError
     let begun = Instant::now();
     let during = thread::scope(|scope| {
         let saver = scope.spawn(|| save_until(large, &stop, &saved));
-        // The first of them are under way.
+        // Wait until the first saves are under way.
         thread::sleep(Duration::from_millis(300));
         let during = open_load(loaded, offered_per_s, options.duration);
         stop.store(true, Ordering::Relaxed);
@@ -141,7 +141,7 @@ fn save_until(groups: &[[Group<Bulk>; HOSTS]], stop: &AtomicBool, saved: &Atomic
     while !stop.load(Ordering::Relaxed) {
         for (group, here) in groups.iter().zip(&here) {
             propose(group, BulkCommand::Noise(&NOISE))?;
-            // A read that is linearizable here: what was proposed is applied, so there is something new to save.
+            // A linearizable read ensures that this replica has applied the proposal, so there is new state to save.
             last.push(here.read((), TIMEOUT)?);
         }
         for read in last.drain(..) {
@@ -206,7 +206,7 @@ impl Wake for Stamp {
     }
 }
 
-/// Proposes to each group in turn, so many a second in all, for so many seconds.
+/// Proposes to each group in turn, at a fixed total rate and for a fixed time.
 fn open_load(groups: &[[Group<Bulk>; HOSTS]], per_s: f64, seconds: f64) -> Measured {
     let latencies = Arc::new(Mutex::new(Latencies::default()));
     let count = (per_s * BURST.as_secs_f64()).round().max(1.0) as usize;

@@ -79,7 +79,7 @@ pub struct JournalReport {
     pub peak_rss_mb: f64,
     /// Bytes written to the journal per entry, padding included.
     pub journal_bytes_per_entry: f64,
-    /// Closing not included: from opening until everything is known again.
+    /// The time to reopen the store and recover its state, excluding the close.
     pub reopen_s: f64,
     /// Entries written.
     pub entries: u64,
@@ -109,7 +109,7 @@ impl JournalReport {
 /// Writes to the store that `open` gives, closes it, and times `open` again.
 ///
 /// # Errors
-/// The store's.
+/// If the store fails.
 pub fn run<L: LogDb>(
     options: &Options,
     mut open: impl FnMut() -> Result<L, BoxError>,
@@ -231,7 +231,7 @@ fn bootstrap(group: GroupId) -> Update {
     Update { group, record: Some(Box::new(Record::Bootstrap(record))), ..Default::default() }
 }
 
-/// The next entries of a group. What the batch before wrote counts as committed.
+/// The next entries of a group. The entries of the previous batch count as committed.
 fn update(group: GroupId, first: Index, options: &Options, payload: &[u8]) -> Update {
     let commit = Index(first.0 - 1);
     let compact_to = (options.keep > 0 && commit.0 > options.keep)

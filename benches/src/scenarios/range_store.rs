@@ -203,7 +203,7 @@ fn open_hosts(options: &Options, dir: &Path) -> Result<Hosts, BoxError> {
         }
         setup.builder(|builder| builder.extension(store));
     });
-    // A spare host would replace one that is down.
+    // A spare host would replace the host that is down.
     let last_host = if options.load == Load::QueueWithoutHost { 3 } else { 4 };
     (1..=last_host).try_for_each(|id| hosts.try_open_with(id, |_| {}))?;
     Ok(hosts)

@@ -63,23 +63,23 @@ pub struct SnapshotReport {
     pub save_mb_s: f64,
     /// The baseline for saves: as many bytes are written to a new file and synced.
     pub save_probe_mb_s: f64,
-    /// The former over the latter.
+    /// `save_mb_s` divided by `save_probe_mb_s`.
     pub save_ratio: f64,
     /// From the start of the second host's replicas until every snapshot was installed there.
     pub transfer_mb_s: f64,
     /// The baseline for transfers: as many bytes are sent over loopback TCP into a new file and synced.
     pub transfer_probe_mb_s: f64,
-    /// The former over the latter.
+    /// `transfer_mb_s` divided by `transfer_probe_mb_s`.
     pub transfer_ratio: f64,
     /// From the start of the second host's replicas, opened again, until every one had recovered from cached files.
     pub recover_mb_s: f64,
     /// The baseline for recoveries: as many bytes are read from a file, checked with CRC32C, and copied.
     pub recover_probe_mb_s: f64,
-    /// The former over the latter.
+    /// `recover_mb_s` divided by `recover_probe_mb_s`.
     pub recover_ratio: f64,
     /// Memory of the process with both hosts open, before the first save, in MB.
     pub idle_rss_mb: f64,
-    /// The most since then.
+    /// The peak memory of the process from the first save on, in MB.
     pub peak_rss_mb: f64,
     /// The limit of private memory under which it ran (`RLIMIT_DATA`), in MB; 0 for none.
     pub memory_limit_mb: f64,
@@ -172,7 +172,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<SnapshotReport, BoxError> {
     })
 }
 
-/// Probes before and after each step, so that both meet the same machine.
+/// Probes the machine before and after each step, so that the probe and the step run under the same conditions.
 struct Probes<'a> {
     dir: &'a Path,
     bytes: u64,
@@ -181,7 +181,7 @@ struct Probes<'a> {
 }
 
 impl Probes<'_> {
-    /// The rate of a step, and the mean of its probe's before and after it.
+    /// Returns the rate of a step, and the mean rate of the probes before and after the step.
     fn around(
         &mut self,
         probe: SnapshotProbe,
@@ -229,7 +229,7 @@ fn host_dir(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("host-{id}"))
 }
 
-/// A host without limits: what it can do is measured.
+/// Opens a host without limits, so that its full speed is measured.
 fn open(dir: &Path, id: u64) -> Result<NodeHost, BoxError> {
     let config = NodeHostConfig {
         data_dir: host_dir(dir, id),

@@ -28,12 +28,13 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSES_PER_RUN: u32 = 20;
 /// A host's data as a multiple of its memory limit, with three hosts. With four, each has four times its limit.
 const DATA_PER_MEMORY: f64 = 4.0 * 4.0 / 3.0;
-/// Memory and disk have levelled off if their 90th percentile in the last third of the run is at most this times that
-/// before.
+/// Memory and disk have levelled off if their 90th percentile in the last third of the run has grown by at most this
+/// factor.
 const GROWTH_MAX: f64 = 1.15;
 /// A shorter run ends before the journal and the caches are full.
 const LEVELLING_MINUTES_MIN: u64 = 15;
-/// The same for the disk and the leftovers in a run with transactions, which has small journals and little data.
+/// The shortest run with transactions in which the disk and the leftovers level off. Such a run has small journals and
+/// little data.
 const TRANSACTIONS_LEVELLING_MINUTES_MIN: u64 = 6;
 /// Leftovers have levelled off if their median in the last third of the run is at most twice their median in the first
 /// third, plus this number. A steady leak would make it five times as high.
@@ -283,7 +284,7 @@ fn sample(hosts: &Hosts, load: &dyn Workload, start: Instant, is_over: &AtomicBo
         let leftovers = load.leftovers().inspect_err(|_| is_over.store(true, Ordering::Relaxed))?;
         samples.push(Sample { seconds, per_s, p99_ms, hosts: hosts.usage(), leftovers });
     }
-    // The load has ended during the last one.
+    // The load has ended during the last sample.
     samples.pop();
     Ok(samples)
 }

@@ -1,4 +1,4 @@
-//! The `clients` and `failover` commands, run as a user runs them, and the load generator of the first.
+//! The `clients` and `failover` commands, run as a user runs them, and the load generator of `clients`.
 
 use crate::{bench, report};
 use longboat_bench::harness::cluster::{Cluster, ClusterConfig};

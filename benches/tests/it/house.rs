@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Columns of a line of code at most: the formatter breaks at 120 what it can break.
+/// The most columns in a line of code. The formatter wraps at 120 where it can.
 const LINE_COLUMNS_MAX: usize = 180;
 
-/// What each crate of the house may depend on, of the house; its tests may reach further. A crate that is not here
+/// The workspace crates that each crate may depend on. Tests may use further crates. A crate that is not listed here
 /// fails the test.
 const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("raft", &[]),
@@ -49,7 +49,7 @@ fn files(extensions: &[&str]) -> Vec<PathBuf> {
         entries.sort();
         for path in entries {
             let name = path.file_name().expect("a name").to_string_lossy().into_owned();
-            // Set-up generates the last one.
+            // The set-up generates `rocksdb.toml`.
             if ["target", ".git", "rocksdb.toml"].contains(&name.as_str()) {
                 continue;
             } else if path.is_dir() {
@@ -65,7 +65,7 @@ fn files(extensions: &[&str]) -> Vec<PathBuf> {
     out
 }
 
-/// Fails with all places at once: `found` yields what is wrong with a file's text.
+/// Checks the files and reports all violations at once. `found` yields the violations in a file's text.
 fn check(extensions: &[&str], rule: &str, found: impl Fn(&str) -> Vec<String>) {
     let mut wrong = Vec::new();
     for path in files(extensions) {
@@ -134,7 +134,7 @@ fn dependencies_point_one_way() {
     }
 }
 
-/// The directories of the house's crates that a manifest's crate depends on.
+/// The directories of the workspace crates that a manifest's crate depends on.
 fn house_dependencies(manifest: &str) -> BTreeSet<String> {
     let name = |line: &str| {
         let name = line.split(['.', '=', ' ']).next()?.to_owned();

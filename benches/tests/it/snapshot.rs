@@ -2,8 +2,8 @@
 
 use crate::report_in;
 
-/// A process may have a third of what its one state takes, stacks of its threads and all: it saves it, sends it to a
-/// second host and recovers it there. The state machine checks every byte.
+/// The process's memory, with its thread stacks, is limited to a third of its state. The process saves the state, sends
+/// it to a second host and recovers it there. The state machine checks every byte.
 #[test]
 fn state_larger_than_memory_is_streamed() {
     let dir = tempfile::tempdir_in(".").expect("a directory on a disk");

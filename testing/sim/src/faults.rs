@@ -251,7 +251,7 @@ impl World {
                 draw_any_faults(&mut self.plan.rng, host, &self.around.swarm)
                     .into_iter()
                     .for_each(|f| self.inject(f, nanos));
-                // Each has been counted.
+                // Each fault has already been counted.
                 false
             }
             FaultKind::Wipe => self.causes_loss(|w| w.wipe(host)),

@@ -179,7 +179,7 @@ pub struct Swarm {
     pub ballast: usize,
     /// The smallest election timeout of every replica, in nanoseconds.
     pub election_timeout_nanos: u64,
-    /// The groups that have another election timeout, in nanoseconds.
+    /// The groups whose election timeout differs from `election_timeout_nanos`, with their timeouts in nanoseconds.
     pub election_timeouts: BTreeMap<GroupId, u64>,
     pub(crate) heartbeat_interval_nanos: u64,
     pub(crate) snapshot_entries: u64,

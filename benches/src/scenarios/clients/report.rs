@@ -58,7 +58,7 @@ pub(super) struct SerialThread {
     cpu_us_per_op: f64,
     /// The elapsed time of writes and syncs, which overlaps their CPU time. It shrinks as batches grow.
     disk_us_per_op: f64,
-    /// The rate at which its CPU time would fill a core.
+    /// The rate of operations at which the thread would fill a core.
     ceiling_per_s: f64,
 }
 

@@ -46,7 +46,7 @@ pub struct Outage {
     pub failed: u64,
     /// The time from the start of the hosts to the arrival of the last put that has failed.
     pub last_failure_s: f64,
-    /// The same for the last put that has failed, or has taken a second.
+    /// The time from the start of the hosts to the arrival of the last put that has failed or taken a second.
     pub recovery_s: f64,
 }
 

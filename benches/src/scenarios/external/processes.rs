@@ -46,7 +46,7 @@ pub(super) struct Child {
 }
 
 impl Child {
-    /// Returns whether this process is a child, once that has ended.
+    /// Runs the child's job to its end, if this process is a child. Returns whether it is a child.
     pub(super) fn run(&self, dir: &Path) -> Result<bool, BoxError> {
         let wait = || std::io::stdin().lines().map_while(Result::ok).count();
         if let Self { host: Some(id), seed: Some(seed), listen: Some(listen), endpoint: Some(endpoint), .. } = *self {

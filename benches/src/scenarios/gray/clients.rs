@@ -49,7 +49,7 @@ pub(super) fn measure<S: Machine>(writes: Vec<Write<'_>>, replicas: &[Group<S>],
     })
 }
 
-/// Runs one client per element of `writes`, until `work` returns. It is given the time at which they began.
+/// Runs one client per element of `writes`, until `work` returns. `work` is given the clients' start time.
 pub(super) fn measure_during(writes: Vec<Write<'_>>, work: impl FnOnce(Instant) -> Detail) -> Outcome {
     let began = Instant::now();
     let (pauses, detail): (Vec<Vec<Duration>>, _) = thread::scope(|scope| {

@@ -8,7 +8,7 @@ use longboat::GroupId;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Small, so that little data makes many ranges. They merge up to a quarter of it.
+/// The split size is small, so that little data makes many ranges. Ranges merge up to a quarter of this size.
 pub(super) const SPLIT_BYTES: u64 = 512 << 10;
 const VALUE_BYTES: usize = 16 << 10;
 /// The rows of a range: 256 KiB.
@@ -42,7 +42,7 @@ impl Bench<'_> {
     }
 
     /// Merges pairs of ranges. The longest put to the source during a merge is its pause. Puts to the next range show
-    /// how much of that any write would have waited, as for the disk.
+    /// how long any write waits anyway, such as for the disk.
     pub(super) fn merge_under_writes(&mut self) -> Result<(), BoxError> {
         self.fill_and_release()?;
         let (mut pauses, mut longest, mut longest_beside) = (Latencies::default(), Duration::ZERO, Duration::ZERO);

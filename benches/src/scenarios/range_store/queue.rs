@@ -32,7 +32,7 @@ pub(super) fn store(store: RangeStore) -> RangeStore {
     store.split_bytes(SPLIT_BYTES).cache_bytes(1 << 20).log_bytes(256 << 10)
 }
 
-/// So is the journal.
+/// The journal is small too, so that it is full early in a run and hides no growth.
 pub(super) fn config(config: NodeHostConfig) -> NodeHostConfig {
     NodeHostConfig { journal_segment_bytes: 16 << 20, journal_bytes_max: 64 << 20, ..config }
 }

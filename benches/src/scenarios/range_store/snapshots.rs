@@ -17,7 +17,8 @@ impl Bench<'_> {
         Ok(RANGE_ROWS * u64::from(count))
     }
 
-    /// Moves one replica of each range to the fourth host. That loads a snapshot, and the third deletes a span.
+    /// Moves one replica of each range to the fourth host. The fourth host loads a snapshot, and the third host deletes
+    /// a span.
     pub(super) fn snapshots(&mut self) -> Result<(), BoxError> {
         let (kv, cluster, count) = (&self.handles[0], self.hosts[1].cluster(), self.options.ranges);
         self.fill_small()?;

@@ -42,7 +42,7 @@ pub(super) struct Hosts {
     dir: PathBuf,
     memory_mib: u64,
     pub(super) has_transactions: bool,
-    /// Of the processes that have ended.
+    /// The peak memory of the host processes that have ended.
     peak_memory_kb: AtomicU64,
 }
 

@@ -120,7 +120,7 @@ impl Load {
         Ok(true)
     }
 
-    /// Writes a tenant's next row. After its last one, deletes the tenant before it.
+    /// Writes a tenant's next row. After the tenant's last row, deletes the previous tenant.
     fn fill_tenants(&self, step: u64) -> Outcome {
         let (tenant, row) = (step / TENANT_ROWS, step % TENANT_ROWS);
         let value = Vec::from_iter(std::iter::repeat_with(|| fastrand::u8(..)).take(TENANT_ROW_BYTES));

@@ -18,7 +18,7 @@ struct Sample {
     successes: Vec<u64>,
     /// The successes until the first client stops, so that the last slow calls do not lower the rate.
     per_s: f64,
-    /// Of all calls.
+    /// The latencies of all calls.
     latencies: Latencies,
 }
 

@@ -38,7 +38,7 @@ impl Clients {
     }
 
     pub(super) fn run(self: &Arc<Self>, phase: Phase) -> Result<Totals, BoxError> {
-        // The calls of a bare RocksDB block.
+        // Calls to a bare RocksDB are blocking.
         let (threads, clients) = match self.options.store {
             Store::Ranges => (1, self.options.clients as usize),
             Store::Rocksdb => (std::thread::available_parallelism().map_or(1, NonZero::get), 1),

@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Compactions have settled once the process has written less than this in that time.
+/// Compactions have settled once the process has written fewer bytes than this within `QUIET`.
 const QUIET_BYTES: u64 = 1 << 20;
 const QUIET: Duration = Duration::from_secs(1);
 

@@ -2,7 +2,7 @@
 //!
 //! - No key has two owners, and in a complete backup every key has an owner.
 //! - A key's owner has every write that was acknowledged before the backup began, unless its export is stale.
-//! - A backup that says so is one moment.
+//! - A backup that claims to be one moment is one moment.
 
 use crate::check::splits::{Floor, Lengths, SplitOracle};
 use crate::machines::shard::{KEYS, Shard, is_shard};
@@ -25,12 +25,12 @@ impl<'a> BackupOracle<'a> {
         Self { oracle, floors }
     }
 
-    /// Whether the backup belongs to one history, which is still the current one.
+    /// Whether the history in which the backup began is still the current history.
     pub(crate) fn applies(&self) -> bool {
         self.oracle.is_undisturbed_since(self.floors[0])
     }
 
-    /// Checks the exported `states`, and returns the number of writes that each has of its keys.
+    /// Checks the exported `states`, and returns the number of writes that each state has for each of its keys.
     pub(crate) fn check(
         &self,
         manifest: &BackupManifest,

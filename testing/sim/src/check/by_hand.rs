@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct HandOracle {
     seats: BTreeMap<HostId, StoreId>,
     lives: BTreeMap<GroupEpoch, Life>,
-    /// The length with which the next lives begin. It is unknown in a recovery.
+    /// The list length with which the group's next epochs begin. The length is unknown in a recovery.
     next_start: Option<u64>,
-    /// The latest life that has served.
+    /// The latest epoch that has served.
     newest: GroupEpoch,
 }
 
@@ -53,7 +53,7 @@ impl HandOracle {
         self.seats.clear();
     }
 
-    /// Announces the length with which the next lives begin, if it is known.
+    /// Announces the length with which the group's next epochs begin, if it is known.
     pub(crate) fn expect_lives(&mut self, start: Option<u64>) {
         self.next_start = start;
     }

@@ -3,8 +3,8 @@
 use longboat_engine::replica::Replica;
 use longboat_raft::{GroupId, Index, LogPos, ReplicaId, Role, Term};
 
-/// The replica fields that are checked after a round. The history that they are compared with only grows, so a check
-/// that passed stays valid until one of them changes.
+/// The replica fields that are checked after a round. The reference history only grows, so a check that passed stays
+/// valid until a field changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaSummary {
     group: GroupId,

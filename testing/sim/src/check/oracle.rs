@@ -101,7 +101,7 @@ struct Group {
 #[derive(Debug, Default)]
 struct State {
     groups: BTreeMap<GroupId, Group>,
-    /// Groups may appear unannounced. They are checked like those that split.
+    /// Groups may appear unannounced. Such groups are checked like groups that split.
     is_open: bool,
     violation: Option<String>,
     hash: Hash64,

@@ -94,7 +94,7 @@ impl Change {
 }
 
 impl Fold {
-    /// The replica and its epoch. A term or a vote binds only within those.
+    /// The replica and its epoch. A term or a vote applies only to that replica in that epoch.
     pub fn member(&self) -> Option<(ReplicaId, GroupEpoch)> {
         self.bootstrap_record.as_ref().map(|record| (record.replica, record.epoch))
     }

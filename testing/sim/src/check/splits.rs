@@ -56,14 +56,14 @@ struct State {
     recovery: Option<recovery::Recovery>,
     /// Set while a group is restored into the running cluster, and may not exist yet.
     is_restoring: bool,
-    /// Raised by a cluster's restore, and at the beginning and the end of a group's restore and of a recovery.
+    /// Rises when the cluster is restored. Also rises at the beginning and the end of a group's restore or a recovery.
     era: u64,
 }
 
 /// The length of each key's list, in each group.
 pub(crate) type Lengths = BTreeMap<GroupId, BTreeMap<u8, u64>>;
 
-/// What was known of a key when a request began. It binds the request only while the era lasts.
+/// What was known of a key when a request began. The request is checked against it only if the era has not changed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Floor {
     /// The longest list that a completed request had seen.
@@ -98,7 +98,7 @@ impl SplitOracle {
         Self { oracle, state: Mutex::new(State { keys, ..State::default() }), serials: Default::default() }
     }
 
-    /// Has the Raft invariants checked for a group that holds no keys.
+    /// Registers a group that holds no keys, so that its Raft invariants are checked.
     pub(crate) fn other_group(&self, group: GroupId) {
         self.oracle.splitting_group(group, Index::ZERO);
     }
@@ -171,7 +171,7 @@ impl SplitOracle {
     pub(crate) fn decided(&self, parent: GroupId, split: &Split, moved: Option<Range<u8>>) {
         let (child, index) = (split.child(), split.index());
         self.check(|state| {
-            // A survivor's log may have another split at this index than the one that was committed.
+            // A survivor's log may have another split at this index than the committed split.
             let is_new = state.recovery.is_some() && !state.children.contains_key(&child);
             match state.decisions.insert((parent, index), moved.clone()) {
                 Some(known) if known == moved && !is_new => return Ok(()),
@@ -243,8 +243,8 @@ impl SplitOracle {
         });
     }
 
-    /// Records that `group` reported a write as applied, but has lost its output. That was a refusal if the key has
-    /// moved.
+    /// Records that `group` reported a write as applied, but has lost its output. The lost output was a refusal if the
+    /// key has moved.
     pub(crate) fn applied_without_output(&self, group: GroupId, Append { key, serial }: Append, floor: Floor) {
         self.check_request(key, floor, |state| {
             match state.serials.contains(&serial) || state.keys[usize::from(key)].owner != group {
@@ -320,7 +320,7 @@ impl SplitOracle {
         });
     }
 
-    /// Records a read that began after its group had reported `command` as committed. `floor` is that of the command.
+    /// Records a read that began after its group had reported `command` as committed. `floor` is the command's floor.
     pub(crate) fn read_after(&self, Append { key, serial }: Append, len: u64, floor: Floor) {
         self.read(key, len, floor);
         self.check_request(key, floor, |state| {

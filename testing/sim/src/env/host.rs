@@ -89,13 +89,13 @@ pub struct Incarnation {
     pub(crate) rounds: u64,
     /// The clean shutdown in progress, if any.
     pub(crate) closing: Option<Closing>,
-    /// Dropped when the process ends. Handles to its replicas can outlive that.
+    /// Dropped when the process ends. Handles to its replicas can outlive the process.
     pub(crate) life: Arc<()>,
     /// The disk is stalled until this time.
     stalled_until: Time,
     /// Draws the durations of job steps.
     pace: Rng,
-    /// New jobs in 1,000 that wait for a thread for up to seconds. Later ones overtake them.
+    /// How many of 1,000 new jobs wait for a thread, for up to a few seconds. Later jobs overtake them.
     pub(crate) queued_permille: u32,
     /// The replicas started in this incarnation.
     pub groups: BTreeMap<GroupId, Arc<GroupShared>>,
@@ -105,7 +105,8 @@ pub struct Incarnation {
 pub struct SimHost {
     /// The host's ID.
     pub id: HostId,
-    /// The host whose registered address it listens at: itself, unless the operator made a mistake.
+    /// This host listens at the address that is registered for `address`. The two IDs differ only after an operator's
+    /// mistake.
     pub(crate) address: HostId,
     /// The host's disk.
     pub disk: SimDisk,
@@ -118,13 +119,13 @@ pub struct SimHost {
     pub factories: Vec<Arc<dyn MachineFactory>>,
     /// A layer that adds factories and services, from its next start on.
     pub(crate) extension: Option<ExtensionSource>,
-    /// Whether it answers rebalancing executors, from its next start on.
+    /// Whether the host answers rebalancing executors, from its next start on.
     pub(crate) serves_planner: bool,
-    /// Whether it runs the catalog and the controller, from its next start on.
+    /// Whether the host runs the catalog and the controller, from its next start on.
     pub(crate) runs_controller: bool,
-    /// The zone of each host, if they have any.
+    /// The zone of each host, if hosts have zones.
     pub(crate) zone_of: Option<fn(HostId) -> String>,
-    /// Whether it sends exports to a cluster backup, from its next start on.
+    /// Whether the host sends exports to a cluster backup, from its next start on.
     pub(crate) serves_backups: bool,
     starts: u64,
     seed: u64,
@@ -149,7 +150,7 @@ pub struct SimHost {
     pub is_failing: bool,
     /// A copy of its disk, and the store's position at that time.
     pub(crate) copy: Option<(SimDisk, StorePosition)>,
-    /// The ID of its store when that was last opened.
+    /// The ID of the host's store when the store was last opened.
     pub(crate) store: StoreId,
     /// The host's directory was rolled back to an earlier copy.
     pub(crate) is_put_back: bool,
@@ -306,7 +307,7 @@ impl SimHost {
             host.shared.stores.timeline.establish(u128::MAX);
         }
         if placement_file.is_none() {
-            // A real host always resumes its managed replicas, which includes this.
+            // A real host deletes replaced replicas when it resumes its managed replicas, which it always does.
             host.starter.delete_replaced();
         }
         let hosts = self.around.swarm.hosts;
@@ -461,11 +462,11 @@ impl SimHost {
         self.volume.is_none()
     }
 
-    /// Gives a stopped host an empty disk in place of its own, or its own back.
+    /// Swaps a stopped host's own disk for an empty disk, or swaps it back.
     pub(crate) fn toggle_mount(&mut self) {
         self.clear_faults();
         self.lift_disk_limits();
-        // The end of a slow spell reaches only the disk that is mounted then.
+        // The end of a slow period restores only the disk that is mounted at that time.
         let usual = self.around.swarm.disk();
         self.disk.set_delays(usual.latency_nanos, usual.jitter_nanos);
         let (disk, seed) = self.volume.take().unwrap_or_else(|| {
@@ -604,7 +605,8 @@ impl Incarnation {
         self.host.shared.peers.is_suspected(other)
     }
 
-    /// Finds a group whose replica on this host is not quiesced. The catalog never is: the controller reads it.
+    /// Finds a group whose replica on this host is not quiesced. The catalog never quiesces, because the controller
+    /// reads it.
     pub fn awake(&self) -> Option<GroupId> {
         let awake = self.host.steps.iter().flat_map(|s| s.replicas()).filter(|r| !r.core.is_quiesced());
         awake.map(|r| r.config.group).find(|group| !self.host.shared.factories.is_catalog(*group))

@@ -52,7 +52,7 @@ impl GrayFault {
         }
     }
 
-    /// Whether it cuts or slows the link from `sender` to `receiver`.
+    /// Whether the fault cuts or slows the link from `sender` to `receiver`.
     pub(crate) fn impairs(self, sender: HostId, receiver: HostId) -> bool {
         match self {
             Self::Cut(one, other) => [(one, other), (other, one)].contains(&(sender, receiver)),
@@ -61,7 +61,7 @@ impl GrayFault {
         }
     }
 
-    /// Whether it slows or stops every leader on `host`. A step worker has only some of them.
+    /// Whether the fault slows or stops every leader on `host`. A stuck step worker affects only some leaders.
     pub(crate) fn hinders_leaders(self, host: HostId) -> bool {
         self.host() == Some(host) && !matches!(self, Self::StuckWorker(_, Role::Step(_)))
     }

@@ -29,7 +29,8 @@ pub(crate) const ROOT: GroupId = GroupId(1_000);
 pub(crate) const MACHINE: &str = "shard";
 /// The output of a command for a key that the group does not own. Positions start at 1.
 pub(crate) const NOT_OWNER: u64 = 0;
-/// Gives the root its keys in a shared store. Otherwise it changes only the applied index, as no group owns its key.
+/// This command gives the root its keys in a shared store. No group owns the command's key, so it otherwise changes
+/// only the applied index.
 pub(crate) const FIRST_COMMAND: Append = Append { key: u8::MAX, serial: 0 };
 /// More than the clients of a run use, so that sessions rarely expire.
 const SESSIONS_MAX: u32 = 32;
@@ -144,7 +145,7 @@ impl Shard {
     }
 }
 
-/// Where a machine keeps its state. Only that of an on-disk machine outlives it.
+/// Where a machine keeps its state. Only an on-disk machine's storage outlives the machine.
 #[derive(Debug)]
 pub(crate) struct Storage {
     current: Arc<Shard>,

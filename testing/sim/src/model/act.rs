@@ -38,7 +38,7 @@ pub(crate) enum Action {
     Read { node: u8 },
     /// The duration of a lease passes on all clocks.
     Elapse,
-    /// The part of that on one clock. It is never enabled by itself.
+    /// A lease's duration passes on one clock, as part of `Elapse`. This action is never enabled by itself.
     Tick { node: u8 },
     /// A follower asks its leader to close its forwarded proposals.
     Close { node: u8 },

@@ -39,7 +39,7 @@ pub struct Config {
     pub(crate) delegates: bool,
     /// The replicas that propose leases. The others propose to have none.
     pub(crate) leases: &'static [u64],
-    /// Replica 1 hears nothing of later terms than the first.
+    /// Replica 1 receives no message of a term after the first term.
     pub(crate) cuts_off: bool,
     /// Every state is also recovered from the loss of each set of replicas.
     pub(crate) recovers: bool,

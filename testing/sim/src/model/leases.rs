@@ -35,7 +35,8 @@ impl ReadTimes {
 }
 
 impl Model {
-    /// Lets a lease's duration pass everywhere: first for those that may hold one, then for those that wait.
+    /// Lets a lease's duration pass everywhere: first on replicas that may hold a lease, then on replicas that wait for
+    /// a lease to end.
     pub(super) fn elapse(&mut self, state: &State) -> Next {
         let mut order: Vec<u8> = (0..state.nodes.len() as u8).collect();
         order.sort_by_key(|node| self.node(state, *node).core.waits_for_leases());

@@ -212,7 +212,7 @@ pub enum Rule {
     SplitKeepsTenure,
     /// Thaw raises the tenure above that of a Commit that lost.
     ThawRaisesTenure,
-    /// So does Resume.
+    /// Resume raises the tenure too, as Thaw does.
     ResumeRaisesTenure,
     /// Resume exceeds every tenure in the view: a range that fills a gap cannot know the tenure of the lost range.
     ResumeAboveView,

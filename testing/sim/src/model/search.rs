@@ -75,7 +75,7 @@ impl<R: PartialEq> Rules<R> {
     }
 }
 
-/// Checks every reachable state, and then that progress leads from each to a settled one.
+/// Checks every reachable state. Then checks that progress actions lead from each state to a settled state.
 pub(super) fn exhaust<M: Model>(model: &M) -> Outcome {
     let initial = Rc::new(model.initial());
     // Each state with its predecessor's position and the action between them.

@@ -69,7 +69,7 @@ pub(crate) enum Packet {
         to: ReplicaId,
         /// The snapshot's receiver.
         of: ReplicaId,
-        /// Whether it arrived.
+        /// Whether the snapshot arrived.
         ok: bool,
     },
 }

@@ -7,7 +7,7 @@ use super::state::{BUDGETS, Packet, State};
 /// The maximum number of actions for the initial election.
 const ELECTION_ACTIONS_MAX: usize = 200;
 
-/// The initial states of the search. An error is a violation on the way to one, with its trace.
+/// The initial states of the search. An error is a violation on the way to an initial state, with its trace.
 pub(crate) fn starts(model: &mut Model) -> Result<Vec<State>, (String, Vec<String>)> {
     let first = model.first();
     let mut starts = vec![first.clone()];

@@ -118,7 +118,8 @@ pub fn groups_with_a_witness_fail_over_like_those_with_three_voters() {
     witnessed.finish(&[("writes on no live host", lost, 0), ("failover in ms", witnessed_ms, voters_ms + 500)]);
 }
 
-/// The second voter's disk hangs. Writes go on with one copy, and have two again once it has caught up under load.
+/// The second voter's disk hangs. Writes continue with one copy. They have two copies again once the voter has caught
+/// up under load.
 pub fn a_witness_stands_in_for_a_stalled_voter_until_it_has_caught_up() {
     let (mut cluster, mut load) = (with_witness(1, 4), Load::new(LEADER, 8 * KIB));
     let groups = cluster.groups();
@@ -164,7 +165,7 @@ fn measure_install(mut cluster: Cluster, bytes_per_s: u64, seconds: u64) {
     cluster.finish(&[("snapshots", installed, 1), ("unapplied entries", unapplied, 4), ("failed writes", errors, 0)]);
 }
 
-/// The entries that arrive during the load are twice the follower's share of memory.
+/// The entries that arrive while the snapshot loads are twice the follower's share of memory.
 pub fn a_follower_that_loads_a_snapshot_for_long_needs_no_other() {
     for (seed, is_on_disk) in [(1, false), (2, true)] {
         let mut cluster = Cluster::start(seed, 1, |swarm| {
@@ -172,13 +173,14 @@ pub fn a_follower_that_loads_a_snapshot_for_long_needs_no_other() {
             swarm.on_disk.extend(is_on_disk.then_some((GroupId(1), 0)));
         });
         restart_behind_the_log(&mut cluster);
-        // The load ends no sooner, because the apply worker starts it.
+        // The snapshot's load cannot end before the apply worker resumes, because that worker starts the load.
         cluster.world.inject(GrayFault::StuckWorker(THIRD, Role::Apply(0)), 15 * SECOND);
         measure_install(cluster, 400 * KIB, 18);
     }
 }
 
-/// The other voter lacks the last writes, so only the one that loads can be elected. It then hands over.
+/// The other voter lacks the last writes, so only the voter that loads the snapshot can be elected. That voter then
+/// transfers its leadership.
 pub fn a_voter_that_loads_a_snapshot_does_not_hold_up_an_election() {
     let mut cluster = Cluster::start(1, 1, |swarm| swarm.log_memory_bytes_max = 12 * MIB);
     let mut load = Load::new(LEADER, 20 * KIB);

@@ -169,7 +169,8 @@ pub fn cursor_entries_are_replayed_behind_on_disk_state() {
     }
 }
 
-/// The storage covers the snapshot, but the cursors were only in its file. The replica must not continue without them.
+/// The storage covers the snapshot, but the cursors were only in the snapshot's file. The replica must not continue
+/// without them.
 pub fn an_on_disk_replica_with_a_corrupt_snapshot_gets_its_cursors_from_the_leader() {
     for seed in 0..6 {
         let mut scene = Scene::start(seed, Kind::OnDisk);

@@ -157,7 +157,7 @@ impl Cluster {
     }
 }
 
-/// In a session, another host returns the cached output. Without one, the outcome is reported as unknown.
+/// In a session, another host returns the cached output. Without a session, the outcome is reported as unknown.
 pub fn a_command_whose_reply_is_lost_is_applied_once() {
     for (in_session, streams) in [(true, false), (false, false), (true, true), (false, true)] {
         let mut scene = Scene::start(1, 1, streams);
@@ -197,8 +197,9 @@ pub fn a_command_without_a_session_is_interrupted_when_its_host_goes_silent() {
     }
 }
 
-/// The client's host is cut from the leader's, in one direction or both, and both reach the third. The client finds the
-/// way through it once, keeps to it, and returns to the leader after the cut. Its host has a replica, or has none.
+/// The client's host is cut from the leader's host, in one direction or both. Both hosts reach a third host. The client
+/// finds the route through the third host once, keeps that route, and returns to the leader after the cut. The scenario
+/// runs with and without a replica on the client's host.
 pub fn a_client_that_is_cut_from_the_leader_stays_on_the_working_route() {
     for (from, both_ways) in [(OUTSIDE, true), (OUTSIDE, false), (HostId(2), true), (HostId(2), false)] {
         let mut scene = Scene::start(1, 2, false);
@@ -342,7 +343,7 @@ pub fn new_calls_that_must_retry_do_not_wait_for_the_backlog() {
 }
 
 /// Two hosts die, so `lost` groups lose their quorum. They keep getting calls. After 5 s, [`GROUP`] loses its leader.
-/// Returns how many of 1,000 writes to [`GROUP`] fail, and the longest wait of one in milliseconds.
+/// Returns how many of 1,000 writes to [`GROUP`] fail, and the longest wait of a write in milliseconds.
 fn failover_beside_lost_groups(lost: u64) -> (u64, u64) {
     let mut scene = Scene::start_with(1, 1 + lost, true, |swarm| {
         (swarm.hosts, swarm.network.latency_nanos) = (6, MILLI);
@@ -413,7 +414,7 @@ pub fn a_burst_follows_a_new_leader() {
 }
 
 /// Another group of [`LEADER`] loses its quorum, and gets `per_s` writes a second. Returns how many of 1,000 calls to
-/// [`GROUP`] fail, and the longest wait of one in milliseconds.
+/// [`GROUP`] fail, and the longest wait of a call in milliseconds.
 fn calls_beside_a_lost_group(per_s: u64, in_session: bool) -> (u64, u64) {
     let mut scene = Scene::start_with(1, 2, true, |swarm| {
         (swarm.hosts, swarm.network.latency_nanos) = (6, MILLI);
@@ -488,7 +489,8 @@ pub fn each_queued_call_ends_at_its_own_deadline() {
     scene.finish(&[("unfinished calls", open.len() as u64, 0), ("largest error in ms", error_ms, 20)]);
 }
 
-/// A replica that is far behind answers the search first, and is local to another client. Neither waits for it.
+/// A replica that is far behind answers the search first, and is local to another client. Neither client waits for that
+/// replica.
 pub fn a_lagging_replica_is_passed_over() {
     let (mut scene, group, lagging) = (Scene::start(1, 2, true), GroupId(2), HostId(2));
     scene.cluster.stop(lagging);

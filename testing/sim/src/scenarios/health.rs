@@ -73,7 +73,8 @@ pub fn a_host_with_a_hung_disk_and_a_backlog_loses_its_leaders() {
     cluster.finish(&[("new leaders in ms", failover_ms, FAILOVER_MS), ("next write in ms", write_ms, 500)]);
 }
 
-/// The groups of a stuck step worker elect without it, and the others are transferred. All return with the worker.
+/// The groups of a stuck step worker elect leaders elsewhere, and the host's other leaders are transferred. All leaders
+/// return when the worker resumes.
 pub fn a_host_with_a_stuck_worker_loses_its_leaders() {
     let stalls = [
         (Role::Step(0), HealthCause::WorkerStalled),
@@ -97,7 +98,8 @@ pub fn a_host_with_a_stuck_worker_loses_its_leaders() {
     }
 }
 
-/// The poller judges the host, so nothing is reported. The host falls silent instead, and no leader returns early.
+/// The poller itself judges the host's health, so a stuck poller is not reported. The host stops sending instead, and
+/// no leader returns early.
 pub fn a_host_with_a_stuck_poller_loses_its_leaders() {
     for (seed, is_quiesced) in [(1, false), (2, true)] {
         let mut cluster = Cluster::start(seed, 10, |_| {});
@@ -146,7 +148,7 @@ pub fn a_leader_with_a_hung_disk_leaves_for_a_quorum_that_it_does_not_reach() {
     cluster.finish(&[("outage in ms", outage_ms, FAILOVER_MS)]);
 }
 
-/// The preferred leader reaches only the current one, so each of its campaigns would cost the group its leader.
+/// The preferred leader reaches only the current leader, so each of its campaigns would cost the group its leader.
 pub fn a_transfer_is_declined_by_a_target_that_reaches_no_quorum() {
     let mut cluster = Cluster::start(1, 1, five_voters);
     cluster.shared(LEADER).set_draining(true);
@@ -163,7 +165,8 @@ pub fn a_transfer_is_declined_by_a_target_that_reaches_no_quorum() {
     cluster.finish(&[("new terms", new_terms, 0)]);
 }
 
-/// The leader reaches one healthy voter, and one that answers heartbeats but stores nothing. That is no quorum.
+/// The leader reaches one healthy voter, and a second voter that answers heartbeats but stores nothing. These replicas
+/// form no quorum.
 pub fn a_voter_with_a_hung_disk_does_not_keep_a_cut_off_leader_in_office() {
     let mut cluster = Cluster::start(1, 1, five_voters);
     let groups = cluster.groups();
@@ -228,7 +231,8 @@ pub fn balancing_drains_and_elections_pass_over_a_slow_disk() {
     cluster.finish(&[("move in ms", move_ms, 10_000)]);
 }
 
-/// Hosts 3 to 5 write nothing, so their last syncs were fast. Those must not be the measure for the others.
+/// Hosts 3 to 5 write nothing, so their last syncs were fast. These old syncs must not be the baseline for hosts 1 and
+/// 2.
 pub fn equally_slow_hosts_are_all_fit() {
     let mut cluster = Cluster::start(1, 2, |swarm| {
         swarm.hosts = 5;

@@ -216,7 +216,8 @@ fn leader(world: &World, group: GroupId) -> HostId {
     HOSTS.into_iter().find(leads).expect("the group has a leader")
 }
 
-/// Calls `disturb` after one more step of a backup each time, until a backup has ended before the disturbance.
+/// Repeats a backup, and calls `disturb` one step later in each repetition. Stops once a backup has ended before the
+/// disturbance.
 fn at_each_step(mut prepare: impl FnMut(&mut Scene), mut disturb: impl FnMut(&mut Scene)) {
     for steps in 0.. {
         let mut scene = Scene::start(steps, KINDS[steps as usize % KINDS.len()]);
@@ -316,7 +317,7 @@ pub fn an_install_or_a_restart_after_the_pin_leaves_one_moment() {
         let group = scene.last_shard();
         let backup = scene.begin_backup(BYSTANDER, true);
         let pinned = HOSTS.map(|host| scene.applied(host, group)).into_iter().max();
-        // One pin is left, and that of the leader is asked last.
+        // One pin is left, and the leader's pin is asked last.
         let survivor = leader(&scene.world, group);
         for victim in HOSTS.into_iter().filter(|host| *host != survivor) {
             if seed % 2 == 0 {
@@ -380,7 +381,7 @@ pub fn a_disk_that_runs_short_ends_its_pins() {
     assert!(scene.finish_backup(&backup, group) <= pinned);
 }
 
-/// Each has holds and pins of its own.
+/// Each backup has its own holds and pins.
 pub fn two_backups_at_once_are_each_one_moment() {
     for steps in 0..9 {
         let mut scene = Scene::start(steps, KINDS[steps as usize % KINDS.len()]);

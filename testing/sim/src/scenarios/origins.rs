@@ -1,7 +1,7 @@
 //! Scenarios in which an operator gives one group two origins, on a network that loses frames.
 //!
-//! The oracle models one history per group, so it watches only the other groups. This one is checked here after every
-//! step: no replica ever follows a leader of the other origin.
+//! The oracle models one history per group, so it watches only the other groups. The group with two origins is checked
+//! here after every step: no replica ever follows a leader of the other origin.
 
 use crate::machines::in_memory::{Add, Ledger};
 use crate::swarm::Swarm;

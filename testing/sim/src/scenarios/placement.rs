@@ -63,7 +63,7 @@ pub fn a_target_that_is_wiped_in_mid_move_gets_a_new_replica_id() {
     assert!(restarted > 0, "no wipe fell between the addition and the promotion");
 }
 
-/// A partitioned member invites a replica that has been removed. That deletes itself, and is not invited again.
+/// A partitioned member invites a replica that has been removed. The replica deletes itself, and is not invited again.
 pub fn an_invitation_after_the_removal_leaves_no_replica() {
     for seed in 0..3 {
         let mut scene = Scene::with_group(seed, 4);
@@ -121,7 +121,8 @@ pub fn a_move_completes_without_its_mover() {
     }
 }
 
-/// While a replica is partitioned, it and all members that it knows are moved. None is left to send it a notice.
+/// While a replica is partitioned, it and all members that it knows are moved. No known member is left to send it a
+/// notice.
 pub fn a_replica_whose_peers_have_all_moved_deletes_itself() {
     let mut scene = Scene::with_group(0, 3);
     scene.pass(5 * SECOND);

@@ -155,8 +155,8 @@ pub fn a_host_that_is_back_before_its_groups_turn_came_goes_on_leading() {
     assert!(kept * 2 > groups.len(), "it leads {kept} of {} groups", groups.len());
 }
 
-/// A dead host wakes only the groups that it led. The others stay quiesced, and all bring it up to date when it
-/// returns.
+/// A dead host wakes only the groups that it led. The other groups stay quiesced. All groups bring the host up to date
+/// when it returns.
 pub fn a_dead_host_wakes_the_groups_that_it_led_and_no_others() {
     for seed in 1..4 {
         let mut world = quiesced_world(seed);

@@ -33,7 +33,8 @@ const GROUPS: [GroupId; 5] = [GroupId(11), GroupId(12), GroupId(13), GroupId(14)
 type Slot<T> = Arc<Mutex<Option<T>>>;
 type Run = Slot<Result<RebalanceReport, RebalanceError>>;
 
-/// The second executor starts at each point of the first one's work. Afterwards neither finds anything to do.
+/// The second executor starts at each point of the first executor's work. Afterwards neither executor finds anything to
+/// do.
 pub fn two_executors_converge_and_leave_a_balanced_cluster_alone() {
     for seed in 0..8 {
         let mut scene = Scene::new(seed);
@@ -124,8 +125,8 @@ pub fn a_host_is_decommissioned_while_all_hosts_drain() {
     }
 }
 
-/// A paused host keeps its connections and answers nothing. That costs a caller a second once, whether or not it shares
-/// a group with that host, and a fifth of that if it has missed the host's heartbeats.
+/// A paused host keeps its connections and answers nothing. A caller loses one second once, whether or not it shares a
+/// group with that host. The caller loses only 200 ms if it has missed the host's heartbeats.
 pub fn a_paused_host_delays_a_creation_no_more_than_a_killed_one() {
     for (caller, absent, after, extra_ms) in
         [(1, 3, 0, 1300), (1, 3, 3 * SECOND, 300), (4, 3, 0, 1300), (1, 5, 0, 1300)]
@@ -167,8 +168,8 @@ pub fn a_paused_host_is_decommissioned_as_fast_as_a_killed_one() {
     }
 }
 
-/// Hosts 4 and 5 could take the replicas of host 3, and host 5 needs 1.2 s for a sync. Under writes it never catches
-/// up.
+/// Hosts 4 and 5 could take the replicas of host 3, and host 5 needs 1.2 s for a sync. Under writes, host 5 never
+/// catches up.
 pub fn moves_to_a_host_with_a_slow_disk_go_to_another_and_say_why() {
     for caller in [1, 4] {
         let mut scene = Scene::with(1, Swarm::production);

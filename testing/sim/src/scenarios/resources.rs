@@ -36,7 +36,7 @@ fn compact_all(cluster: &mut Cluster) {
 
 /// After a requested compaction, empty logs take no more than the active segment, the preallocated ones and metadata.
 pub fn compaction_frees_the_space_of_the_log() {
-    // The first log fits in the journal; most of the second has been checkpointed.
+    // The first log fits in the journal; most of the second log has been checkpointed.
     for (seed, bytes) in [(1, 10 * MIB), (2, 40 * MIB)] {
         let mut cluster = single_host(seed, 4);
         for _ in 0..bytes / ENTRY_BYTES / 4 {

@@ -78,7 +78,8 @@ pub fn a_replaced_leader_gets_no_read_confirmed_by_hosts() {
     assert!(index.0 >= 2, "the read was served at index {index}");
 }
 
-/// A host's elections are bounded, and one for which a client waits does not queue behind the others.
+/// A host's concurrent elections are limited. An election for which a client waits does not queue behind the other
+/// elections.
 pub fn after_a_host_is_lost_a_group_with_a_request_elects_first() {
     let mut world = elected(3000);
     let lost: Vec<GroupId> = leaders(&world).into_iter().filter(|l| l.1 == HostId(1)).map(|l| l.0).collect();

@@ -478,7 +478,7 @@ pub fn a_retry_across_a_split_and_a_restart_is_applied_once() {
     }
 }
 
-/// A full disk refuses a split. One that fills after the commit delays only its own host's part.
+/// A full disk refuses a split. A disk that fills after the commit delays only its own host's part.
 pub fn a_full_disk_delays_a_split_and_loses_nothing() {
     for kind in KINDS {
         let mut store = Store::start(10, kind);

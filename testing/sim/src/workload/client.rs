@@ -129,9 +129,9 @@ pub struct Outcomes {
     pub outages: u64,
     /// Groups that were restored into the running cluster.
     pub online_restores: u64,
-    /// Starts of a majority without their volumes.
+    /// Starts in which a majority of the hosts lacked their volumes.
     pub empty_starts: u64,
-    /// Hosts that ran as those of another cluster, and were kept out.
+    /// Hosts that claimed another cluster's ID, and were kept out.
     pub foreign_hosts: u64,
     /// New clusters that were founded from a backup.
     pub foundings: u64,

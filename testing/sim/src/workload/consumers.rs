@@ -1,6 +1,6 @@
 //! Change stream consumers, each checked against the commands that the oracle saw applied.
 //!
-//! A consumer runs on any host, and dies with it. Its successor starts on another one from the replicated cursor.
+//! A consumer runs on any host, and dies with it. Its successor starts on another host from the replicated cursor.
 //!
 //! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that regression
 //! seeds keep their behaviour.
@@ -27,7 +27,7 @@ const TURN_NANOS: u64 = 20_000_000;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of groups with a consumer in one run.
 const GROUPS_MAX: usize = 3;
-/// A lag bound that a consumer exceeds during a fault, and one that it never does.
+/// Two lag bounds. A consumer exceeds the first bound during a fault, and never exceeds the second bound.
 const BOUNDS: [u64; 2] = [16 << 10, 128 << 20];
 
 impl Swarm {
@@ -41,7 +41,7 @@ impl Swarm {
 /// The consumers of a run.
 pub(crate) struct Consumers {
     rng: Rng,
-    /// When they next take a turn.
+    /// When the consumers next take a turn.
     pub(crate) next: Time,
     all: Vec<Consumer>,
 }
@@ -60,7 +60,7 @@ impl Consumers {
         self.all.iter_mut().for_each(Consumer::crash);
     }
 
-    /// The number of commands that they have received.
+    /// The number of commands that the consumers have received.
     pub(crate) fn received(&self) -> u64 {
         self.all.iter().map(|consumer| consumer.received).sum()
     }
@@ -104,7 +104,7 @@ impl Consumer {
         Self { group, lag_bytes_max, process: None, acked: None, furthest, has_expired: false, received, timeouts }
     }
 
-    /// Starts a process on `host`, if that runs. Like an application, it first creates its cursor.
+    /// Starts a process on `host`, if the host runs. Like an application, the process first creates its cursor.
     pub(crate) fn start(&mut self, world: &World, host: HostId) {
         self.process = world.node(host).map(|node| {
             let shared = Arc::clone(node.host());
@@ -118,14 +118,14 @@ impl Consumer {
         self.process = None;
     }
 
-    /// Whether its process runs on a live host.
+    /// Whether the consumer's process runs on a live host.
     pub(crate) fn is_running(&self, world: &World) -> bool {
         let is_live =
             |host: &Arc<HostShared>| world.host_shared(host.config.host).is_some_and(|h| Arc::ptr_eq(&h, host));
         self.process.as_ref().is_some_and(|process| is_live(&process.host))
     }
 
-    /// Whether it has received every command that was applied since its cursor was created.
+    /// Whether the consumer has received every command that was applied since its cursor was created.
     pub(crate) fn is_current(&self, oracle: &Oracle) -> bool {
         self.acked.is_some() && oracle.next_command(self.group, self.furthest).is_none()
     }
@@ -275,7 +275,7 @@ impl From<StreamError> for Failure {
 }
 
 impl World {
-    /// The cluster layer of `host`, if that runs.
+    /// The cluster layer of `host`, if the host runs.
     pub(crate) fn node(&self, host: HostId) -> Option<Arc<longboat_cluster::Node>> {
         self.hosts[host.0 as usize - 1].incarnation.as_ref().map(|incarnation| Arc::clone(&incarnation.node))
     }

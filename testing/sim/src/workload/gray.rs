@@ -16,7 +16,8 @@ use longboat_engine::Balancing;
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, Rng, Time};
 use std::sync::Arc;
 
-/// The first seed with periods of gray faults. Up to the mixed seeds, they have no other faults and no operator.
+/// The first seed with periods of gray faults. The seeds from here up to the mixed seeds have no other faults and no
+/// operator.
 pub const FIRST_SEED: u64 = 6_000_000;
 
 const MILLI: u64 = 1_000_000;
@@ -53,7 +54,7 @@ enum Kind {
     RandomLinks,
     /// The links into a host are slow.
     SlowLinks,
-    /// A fault of a host, and a second one of a host or a link.
+    /// A fault of a host, and a second fault of a host or a link.
     Two,
 }
 
@@ -99,7 +100,7 @@ impl Swarm {
         swarm.fault_nanos = rng.between(20, 50) * SECOND;
         (swarm.step_workers, swarm.apply_workers) = (*rng.pick(&[1, 2]), 1);
         swarm.ballast = swarm.ballast.min(1000);
-        // A burst must fit.
+        // The limits must allow a whole burst.
         (swarm.padding_max, swarm.large) = (swarm.padding_max.min(32), (0, BURST_COMMAND_BYTES));
         swarm.segment_bytes = 1 << 20;
         swarm.streams = rng.chance(600).then_some(Streams { window_bytes: 32 << 10, garble_permille: 0 });

@@ -12,7 +12,7 @@ use std::sync::Arc;
 impl Swarm {
     /// Half of the operators make mistakes.
     pub(crate) fn draw_mistakes(&mut self, rng: &mut Rng) {
-        // A host that has lost its data may take a new voter beside its fenced one.
+        // A host that has lost its data may take a new voter beside its fenced voter.
         let loses_data =
             [FaultKind::Wipe, FaultKind::PutBack, FaultKind::Corruption].iter().any(|f| self.faults.contains(f));
         if !self.operations.kinds.is_empty() && !loses_data && rng.chance(500) {

@@ -57,7 +57,7 @@ pub enum Feature {
     /// Hosts start on empty directories, if there is a catalog: a majority without their volumes, one host for good,
     /// and the lost hosts before a recovery.
     Wipes,
-    /// A host runs as one of another cluster for a while, if there is a catalog and the run has connections.
+    /// A host claims another cluster's ID for a while, if there is a catalog and the run has connections.
     ForeignHosts,
     /// An application starts groups by hand, if there is a catalog.
     ByHand,

@@ -55,15 +55,16 @@ use std::task::{self, Waker};
 pub const FIRST_SEED: u64 = 2_000_000;
 /// One in this many seeds splits groups.
 pub const SEED_STRIDE: u64 = 4;
-/// From this seed on, those that leave this remainder also delete groups and use the engine's client.
+/// From this seed on, seeds with `DELETION_REMAINDER` as their remainder also delete groups and use the engine's
+/// client.
 pub const FIRST_DELETION_SEED: u64 = 3_000_000;
 const DELETION_REMAINDER: u64 = 2;
-/// From that seed on, those that leave this remainder split groups too.
+/// From `FIRST_DELETION_SEED` on, seeds with this remainder split groups too.
 const SPLIT_REMAINDER: u64 = 1;
-/// From this seed on, those that leave this remainder run the catalog and the controller.
+/// From this seed on, seeds with `CATALOG_REMAINDER` as their remainder run the catalog and the controller.
 pub const FIRST_CATALOG_SEED: u64 = 4_000_000;
 const CATALOG_REMAINDER: u64 = 3;
-/// Among these seeds, those also lose quorums, recover them, and back up the cluster.
+/// Among these seeds, the runs with a catalog also lose quorums, recover them, and back up the cluster.
 pub const RECOVERY_SEEDS: Range<u64> = 5_000_000..6_000_000;
 
 const MILLI: u64 = 1_000_000;
@@ -73,7 +74,8 @@ const POLL_NANOS: u64 = 2 * MILLI;
 /// The time limit for a task that the driver waits for. It exceeds two abandoned snapshot transfers of 30 s each.
 const TASK_NANOS_MAX: u64 = 90 * SECOND;
 const CLIENTS: usize = 4;
-/// Several, so that their requests race, and so that one lost request does not idle the run.
+/// The number of operators. There are several, so that their requests race, and so that one lost request does not idle
+/// the run.
 const OPERATORS: usize = 4;
 
 /// Faults that destroy data or need the ordinary operator. [`SplitPlan::wipe`] takes their place.
@@ -138,7 +140,7 @@ impl Swarm {
         let mut rng = Rng::new(seed.rotate_left(20) ^ 0x5B11_7ED5);
         self.hosts = self.hosts.max(*rng.pick(&[1, 3, 3, 4, 4, 5]));
         if deletes {
-            // With six, a group can move to hosts that none of its old members knows.
+            // With six hosts, a group can move to hosts that none of its old members knows.
             self.hosts = self.hosts.max(*rng.pick(&[3, 6, 6]));
         }
         self.groups.truncate(1);
@@ -222,7 +224,8 @@ impl Splits {
                 host.factories.insert(0, longboat_cluster::catalog::factory());
                 host.factories.push(Arc::new(catalog::Ledgers(Arc::clone(&around.swarm))));
                 (host.serves_planner, host.runs_controller) = (true, true);
-                // Half of the mixed runs, without a draw that would change the others.
+                // Half of the mixed runs have zones. The choice uses no random draw, which would change the other
+                // draws.
                 let has_zones = plan.is_mixed
                     && longboat_raft::stable_hash([around.swarm.election_timeout_nanos, around.swarm.fault_nanos])
                         .is_multiple_of(2);
@@ -322,7 +325,7 @@ impl Splits {
 }
 
 impl World {
-    /// Polls the sharded store's tasks if that is due. Returns whether it was.
+    /// Polls the sharded store's tasks if a poll is due. Returns whether the tasks were polled.
     pub(crate) fn poll_splits(&mut self, now: Time) -> bool {
         let is_due = |splits: &&mut Splits| splits.next().is_some_and(|next| next <= now);
         let Some(splits) = self.splits.as_mut().filter(is_due) else { return false };

@@ -61,11 +61,12 @@ macro_rules! seed_tests {
 }
 
 seed_tests! {
-    /// The executor of one decommission is killed. A second one then took the only host that the first could move to.
+    /// The executor of one decommission is killed. A second decommission then took the only host that the first
+    /// decommission could move to.
     an_interrupted_decommission_leaves_no_host_leaving: [5_000_767],
     /// A creation is recorded, and one of its hosts is retired before any member has started.
     a_creation_that_names_a_retired_host_is_given_up: [5_001_439],
-    /// Leaders stayed on a host with a stuck apply worker, and on one with a slow disk.
+    /// Leaders stayed on a host with a stuck apply worker, and on a host with a slow disk.
     leaders_leave_a_stuck_or_slow_host: [6_000_014, 6_000_017],
     /// A leader was handed back to a host whose disk was slow, but not yet judged so.
     no_automatic_transfer_goes_to_a_disk_that_looks_slow: [7_001_418, 7_001_750],
@@ -82,7 +83,7 @@ seed_tests! {
     /// Two of three initial members started from a message for a group that their hosts did not have, and waited for a
     /// snapshot of a group with no commit.
     an_interrupted_creation_with_a_first_command_completes: [5_200_085],
-    /// A host deleted its replica of a rebuilt catalog, because it still had the record of the former one.
+    /// A host deleted its replica of a rebuilt catalog, because it still had the record of the former catalog.
     a_catalog_that_a_host_has_not_heard_of_is_not_obsolete: [5_500_171],
     /// The only host that had split in place was wiped before the child started. The parent was then deleted.
     a_split_on_a_wiped_host_does_not_outlive_its_deleted_parent: [5_600_010],
@@ -98,7 +99,8 @@ seed_tests! {
     replica_that_stops_before_a_requested_rewrite_pins_no_segment: [1401],
     /// In these runs the deleting host reaches only a replica whose members have all moved away.
     no_write_succeeds_after_a_deletion_that_met_a_stale_replica: [3_000_006, 3_000_010, 3_000_062],
-    /// Without pre-vote and check-quorum, it campaigns among removed members, in terms that its leader never hears of.
+    /// Without pre-vote and check-quorum, a replica campaigns among removed members, in terms that its leader never
+    /// hears of.
     a_candidate_tells_its_term_to_a_leader_that_it_does_not_know: [3_002_614, 3_002_898],
     a_search_that_began_before_a_group_existed_fails_no_later_request: [3_002_134],
     snapshot_resolves_proposals_of_earlier_terms: [3739],
@@ -123,11 +125,11 @@ seed_tests! {
     healing_restarts_a_clock_that_stands_still: [1_004_318],
     /// The change puts a second voter on a host, and reaches a new leader that is draining.
     a_change_held_during_a_transfer_is_checked_when_it_is_released: [1_007_416],
-    /// The leader's snapshot arrives just after the child of a split has started from its own.
+    /// The leader's snapshot arrives just after the child of a split has started from its own snapshot.
     replica_started_from_a_snapshot_acknowledges_it_only_once_it_is_durable: [2_000_216],
     /// The late messages are an append of an older term, an empty append, a vote response and a snapshot.
     a_delegated_follower_that_a_late_message_wakes_quiesces_again: [210_404, 211_752, 211_820, 212_387],
-    /// Without pre-vote, its campaigns would have revealed the term.
+    /// Without pre-vote, the replica's campaigns would have revealed the term.
     replica_without_state_reports_a_later_term_to_its_leader: [8076],
 }
 
@@ -138,7 +140,7 @@ fn backups_beside_splits_hold_every_key_once_and_are_deterministic() {
     assert_eq!(first, second);
 }
 
-/// In the last two, a recovered group split before it had regained its voters, and its child never got them.
+/// In the last two seeds, a recovered group split before it had regained its voters, and its child never got them.
 #[test]
 fn a_cluster_recovers_from_a_lost_quorum_and_its_report_is_true() {
     let recoveries = |seed| expect_pass(run(seed, Trace::default()), "").counts.outcomes.recoveries;

@@ -49,7 +49,7 @@ impl Group {
                 if hard.term < message.term || last.index < *matched {
                     return early("an acknowledgement");
                 }
-                // The durable log may reach that index only with entries that a pending write replaces.
+                // The durable log may reach the acknowledged index only through entries that a pending write replaces.
                 match shadow.replaced_by(*matched, message.term) {
                     Some(place) => early(&format!("an acknowledgement that rests on {place:?},")),
                     None => Ok(()),

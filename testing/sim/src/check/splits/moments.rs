@@ -1,4 +1,5 @@
-//! Checks that a backup is one moment: it has no write that began after a write which it lacks had been applied.
+//! Checks that a backup is one moment. If the backup lacks a write, it must have no write that began after the missing
+//! write was applied.
 
 use super::{Lengths, SplitOracle};
 use crate::machines::shard::ROOT;

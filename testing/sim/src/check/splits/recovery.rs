@@ -23,10 +23,11 @@ struct Promised {
     owner: GroupId,
     /// The position and serial number of each write that was acknowledged or read.
     writes: Vec<(u64, u64)>,
-    /// The length that reads had to see when the recovery began, and whether one has seen less since.
+    /// The list length that reads had to see when the recovery began. `was_shorter` says whether a read has seen less
+    /// since.
     floor: u64,
     was_shorter: bool,
-    /// The operator deletes its owner, after which an ancestor may bring back an older list.
+    /// The operator deletes the key's owner. An ancestor may then bring back an earlier version of the list.
     is_forfeited: bool,
 }
 
@@ -53,7 +54,7 @@ impl State {
     /// Begins an era in which exactly the groups in `lengths` exist, with those lists. `is_undone` says whether a
     /// parent no longer knows of its split of a child.
     pub(super) fn continue_from(&mut self, lengths: &Lengths, is_undone: impl Fn(GroupId, GroupId, Index) -> bool) {
-        // The writes of a key that no group has any more are no longer promised.
+        // If no group has a key any more, the key's writes need not be kept.
         self.keys.iter_mut().for_each(|key| key.floor = 0);
         for (owner, (key, len)) in lengths.iter().flat_map(|(group, keys)| keys.iter().map(move |key| (*group, key))) {
             let key = &mut self.keys[usize::from(*key)];
@@ -165,7 +166,7 @@ impl SplitOracle {
             }
         }
         state.continue_from(&found, |parent, child, _| recovered.get(&parent).is_some_and(|all| !all.contains(&child)));
-        // A group that an earlier recovery has continued may still replay the splits that it has made since.
+        // A group that survived an earlier recovery may still replay the splits that it made after that recovery.
         let is_kept = |children: &BTreeSet<GroupId>, index| {
             children.iter().any(|child| state.children.get(child) == Some(&index))
         };

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The reference history as of a complete backup. Later restores and recoveries may replace the ends of its lists.
 pub(crate) struct Checkpoint {
-    /// As it was when the backup had finished, and so with more than the backup has.
+    /// The reference state when the backup finished. This state may have more writes than the backup.
     state: State,
     lengths: Lengths,
     exported: BTreeMap<GroupId, Index>,
@@ -42,7 +42,7 @@ impl SplitOracle {
         self.begin_anew(backup.exported.keys().copied());
         let mut state = self.state.lock();
         let undone = std::mem::replace(&mut *state, backup.state.clone());
-        // Clients still have routes to later groups.
+        // Clients still have routes to groups that were created after the backup.
         for (child, index) in undone.children {
             state.children.entry(child).or_insert(index);
             state.parents.entry(child).or_insert(GroupId::ZERO);

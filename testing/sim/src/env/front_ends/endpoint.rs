@@ -13,7 +13,7 @@ use std::time::Duration;
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Endpoint {
-    /// Has no owner once the process has ended.
+    /// This reference is dead once the host's process has ended.
     life: Weak<()>,
     node: Arc<Node>,
     links: Arc<SimLinks>,
@@ -36,7 +36,7 @@ impl Endpoint {
         self.life.strong_count() == 0
     }
 
-    /// Runs one round of its thread, unless the whole process is paused.
+    /// Runs one round of the endpoint's thread, unless the whole process is paused.
     pub(super) fn run(&mut self, is_suspended: bool) {
         self.is_suspended = is_suspended;
         if !is_suspended {
@@ -44,7 +44,7 @@ impl Endpoint {
         }
     }
 
-    /// The history that it names in a handshake, unless it refuses clients or does not answer.
+    /// The history that the endpoint names in a handshake. `None` if the endpoint refuses clients or does not answer.
     pub(super) fn welcome(&self) -> Option<Identity> {
         Identity::of(&self.node).filter(|_| !self.is_suspended)
     }
@@ -54,7 +54,7 @@ impl Endpoint {
         client.connect(HostId(self.last_caller), &self.links, self.node.rpc().id());
     }
 
-    /// No front end hears from it before `until`.
+    /// No front end hears from the endpoint before `until`.
     pub(super) fn stall(&self, until: Time) {
         self.links.peers().into_iter().for_each(|peer| self.links.stall(peer, until));
     }

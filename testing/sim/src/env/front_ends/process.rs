@@ -28,7 +28,7 @@ struct SimRoster {
     links: Arc<SimLinks>,
 }
 
-/// Dropping it closes its connections, and fails its calls.
+/// A front end's process. Dropping the process closes its connections and fails its calls.
 pub(super) struct Process {
     client: Arc<ExternalClient>,
     roster: Arc<SimRoster>,

@@ -6,11 +6,11 @@ use super::{Rule, Rules};
 /// What a complete backup says about the groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Manifest {
-    /// A bit for each group that it has.
+    /// A bit for each group that the backup has.
     listed: u8,
     /// Group IDs that had been used.
     groups: u8,
-    /// Recoveries and restores before it.
+    /// The number of recoveries and restores before the backup.
     epoch: u8,
 }
 
@@ -29,7 +29,7 @@ pub(super) struct Census<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Admission {
     Refused,
-    /// The restore succeeds without it, since all its keys have owners.
+    /// The restore skips the export and succeeds, since all the export's keys have owners.
     Skipped,
     Admitted,
 }
@@ -73,7 +73,8 @@ impl Census<'_> {
         }
     }
 
-    /// Whether the line of `owner` has begun a new epoch, and the backup rules out that it has the keys of `restored`.
+    /// Whether `owner` or its ancestor has begun a new epoch, and the backup shows that `owner` cannot have the keys of
+    /// `restored`.
     fn has_gone_back(&self, owner: usize, restored: usize, manifest: Manifest) -> bool {
         let parent = |child: &usize| self.children.iter().position(|children| children & (1 << child) != 0);
         let mut has_new_epoch = false;

@@ -73,7 +73,7 @@ struct Command {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Watch {
     span: Span,
-    /// The first range whose cursor it has yet to create and confirm.
+    /// The first range whose cursor the watch has yet to create and confirm.
     next: Option<u8>,
     /// A bit for each increment that was applied after the watch opened.
     owed: u8,

@@ -78,12 +78,12 @@ pub(super) struct State {
     epoch: u8,
     /// A group was lost or a split replayed, so even the only owner of some keys may stay retired.
     may_need_revival: bool,
-    /// A bit for each key that has not been in service, with all checks over, since a group went back or an operator
-    /// gave up rows.
+    /// A bit for each key that may have outdated rows, because a group reverted or an operator gave up rows. The bit is
+    /// cleared once the key is in service and all checks are over.
     may_be_old: u8,
     /// The first key of an empty range that an operator has asked for.
     filler: Option<u8>,
-    /// A bit for each key in the gap that it was asked for.
+    /// A bit for each key in the gap that the operator has asked to fill.
     given_up: u8,
     /// Empty ranges so far.
     fillers: u8,
@@ -145,7 +145,7 @@ pub(super) enum Action {
     CheckInSilence(usize),
     Obey(usize),
     Delete(usize),
-    /// The later survivor receives no more entries.
+    /// The replica that will survive the next recovery receives no more entries.
     Lag(usize),
     Recover(usize, Tail),
     /// A recovery finds no survivor, or an operator deletes the group.

@@ -111,7 +111,7 @@ impl Range {
         self.has(key) && self.claims() && !matches!(self.state, State::Frozen { .. } | State::Checking)
     }
 
-    /// Whether it serves its keys or may come to without announcing it.
+    /// Whether the range serves its keys, or may begin to serve them without an announcement.
     pub(super) fn claims(&self) -> bool {
         !self.is_retired() && self.state != State::Sealed
     }

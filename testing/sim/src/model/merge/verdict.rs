@@ -100,7 +100,7 @@ impl View<'_> {
         is_missed && !is_frozen && !self.loses(own, start) && self.rules.has(Rule::RetiredRangeRevives)
     }
 
-    /// Whether another range shows a state from before this one retired.
+    /// Whether another range shows a state from before this range retired.
     fn is_missed(&self, own: Member<'_>) -> bool {
         let is_outranked = |other: Member<'_>| {
             let key = own.1.start.max(other.1.start);

@@ -27,7 +27,7 @@ const ODD: usize = 2;
 /// Elections that the liveness check may add to those of the search.
 const RECOVERY_ELECTIONS: usize = 3;
 
-/// The kind of the parent's state machine. A concurrent one recovers like an in-memory one.
+/// The kind of the parent's state machine. A concurrent machine recovers like an in-memory machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Storage {
     InMemory,
@@ -115,7 +115,7 @@ struct Child {
     durable: Presence,
     /// Counted from the term of the split entry.
     term: u8,
-    /// Whether it has voted in this term.
+    /// Whether the replica has voted in this term.
     voted: bool,
     /// Bit t is the entry of term t, so the greater number is the more up-to-date log.
     log: u8,
@@ -410,8 +410,8 @@ impl Replicas {
         })
     }
 
-    /// Progress actions are finite and lead to states that the search visits too. So only states in which none is
-    /// enabled need a check: there, further elections must complete the split.
+    /// Progress actions are finite and lead to states that the search visits too. So only states without an enabled
+    /// progress action need a check. In those states, further elections must complete the split.
     fn check_liveness(&self, state: &State) -> Result<(), &'static str> {
         let is_enabled = |action: &Action| {
             let mut next = *state;

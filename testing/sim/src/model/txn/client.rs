@@ -293,7 +293,7 @@ impl Client {
     fn end(&mut self, outcome: Outcome, cleanup: Option<Cleanup>) {
         self.outcome = Some(outcome);
         self.phase = cleanup.map_or(Phase::Ended, Phase::Cleaning);
-        // Forgetting these joins states that have the same future.
+        // Forgetting the stamps merges states that have the same future.
         self.stamps = Stamps::default();
         self.locked = Keys::NONE;
         self.heads.iter_mut().flatten().for_each(Head::forget_positions);

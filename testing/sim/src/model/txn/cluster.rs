@@ -164,7 +164,7 @@ impl Cluster {
         Some(())
     }
 
-    /// The event of each client, and then that of the recovery.
+    /// The event of each client, and then the recovery's event.
     fn events(&self, state: &State) -> [Event; CLIENTS + 1] {
         let mut events = [Event::default(); CLIENTS + 1];
         for (id, program) in (0..).zip(self.setting.programs) {

@@ -39,7 +39,7 @@ const AUDIT: Program = Program { reads: &[Get(A), Get(B)], ..NOTHING };
 const INSERT: Program = Program { puts: AC, ..NOTHING };
 const REMOVE: Program = Program { puts: C, deletes: A, ..NOTHING };
 const LIST: Program = Program { reads: &[Scan(ABC)], ..NOTHING };
-/// Each of these reads a key that the other writes.
+/// Each of these two programs reads a key that the other program writes.
 const SKEW: [Program; 2] =
     [Program { reads: &[Get(B)], puts: AC, ..NOTHING }, Program { reads: &[Get(C)], puts: B, ..NOTHING }];
 const EXPIRE: Program = Program { reads: &[Get(A)], deletes: A, expires: true, ..NOTHING };

@@ -17,7 +17,7 @@ pub(super) struct Store {
     cells: [Cell; KEYS],
     /// The first keys of the ranges.
     starts: Keys,
-    /// By the first key of each range.
+    /// The replica of each range, indexed by the range's first key.
     replicas: [Replica; KEYS],
     /// The keys that each record lists. A record is in the row of its transaction's primary key.
     records: [Keys; CLIENTS],
@@ -64,7 +64,7 @@ pub(super) struct Txn {
     pub(super) primary: u8,
 }
 
-/// The `keys` of a command are in one range. `deletes` are those of them that get no value.
+/// The `keys` of a command are in one range. `deletes` are the keys among them that get no value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Command {
     Commit { keys: Keys, deletes: Keys, stamps: Stamps },
@@ -258,7 +258,7 @@ impl Store {
         }
     }
 
-    /// Makes a range start at `key`, unless one does. The child goes on from its parent's position.
+    /// Makes a range start at `key`, unless a range starts there already. The child goes on from its parent's position.
     pub(super) fn split(&mut self, key: usize, rules: Rules) -> Option<()> {
         (!self.starts.has(key)).then(|| {
             self.replicas[key].position = self.position(key);

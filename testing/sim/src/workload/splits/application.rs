@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// The mean time between two looks of the application at a replica, and between two requests of a client.
+/// The mean time between two of the application's checks of a replica, and between two requests of a client.
 const LOOK_NANOS: u64 = 40 * MILLI;
 /// The mean time between getting a seat and starting its replica.
 const SEATED_NANOS: u64 = 10 * MILLI;
@@ -43,7 +43,7 @@ pub(super) enum Stage {
     Runs,
     /// The application removes the replicas' data, because a deletion leaves that to the application.
     Removes,
-    /// The group is no longer in its list.
+    /// The group is no longer in the application's list.
     Dropped,
 }
 
@@ -179,7 +179,7 @@ impl Context {
         Some(self.on(&replica.host, PendingBatch::new(vec![part])).await?.pop()?.ok()?.count)
     }
 
-    /// Returns once each of these hosts has asked for its seat, if it has one.
+    /// Returns once each of these hosts has asked for its seat, if the host is an initial member.
     pub(super) async fn await_answers(&self, group: &HandGroup, hosts: &BTreeSet<HostId>) {
         for id in &group.hosts & hosts {
             self.awaits(format!("host {id} gets no answer about its seat in group {}", group.id));

@@ -57,7 +57,7 @@ impl Context {
         }
     }
 
-    /// Deletes a backup from a host's disk, unless a fault prevents that.
+    /// Deletes a backup from a host's disk, unless a fault prevents the deletion.
     pub fn remove_backup(&self, host: HostId, dir: &Path) {
         let _ = self.disk(host).0.process().remove_dir_all(dir);
     }
@@ -84,8 +84,8 @@ impl Context {
         Ok(())
     }
 
-    /// Runs `task` while a client begins each write once its last write has ended. A backup that is not one moment
-    /// soon has a later write of that client without an earlier write.
+    /// Runs `task` while a client begins each write once its last write has ended. If a backup is not one moment, it is
+    /// likely to have one of these writes but lack an earlier write.
     async fn beside_chained_writes<T>(&self, task: impl Future<Output = T>) -> T {
         let mut output = None;
         let is_done = Cell::new(self.is_extension);
@@ -106,7 +106,7 @@ impl Context {
         output.expect("the task has ended")
     }
 
-    /// Begins or resumes a backup at `host`, and sometimes cancels it. Returns it if it has finished.
+    /// Begins or resumes a backup at `host`, and sometimes cancels it. Returns the backup if it has finished.
     pub async fn attempt(&self, host: RunningHost, dir: &Path) -> Option<Backup> {
         let mut options = BackupOptions::default();
         (options.barrier_timeout, options.export_timeout) = (self.timeout(), 2 * self.timeout());

@@ -16,7 +16,7 @@ use longboat_raft::{GroupEpoch, GroupId, HostId};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-/// The ID of the first such group. The IDs stay below those of the catalog's other groups.
+/// The ID of the first group that is started by hand. These IDs stay below the IDs of the catalog's other groups.
 const FIRST_ID: u64 = 401;
 
 impl Context {
@@ -26,7 +26,7 @@ impl Context {
         groups.iter().filter(|group| group.stage.get() != Stage::Dropped).cloned().collect()
     }
 
-    /// Whether the run has such groups.
+    /// Whether the run has groups that are started by hand.
     pub(super) fn starts_by_hand(&self) -> bool {
         self.features.with_catalog(Feature::ByHand) && !self.is_extension
     }
@@ -37,7 +37,7 @@ impl Context {
         self.list_group(GroupId(id), self.draw_hosts(voters))
     }
 
-    /// Adds a group, and often crashes one of its hosts while that takes its seat.
+    /// Adds a group, and often crashes one of its hosts while the host takes its seat.
     pub(super) async fn begin_by_hand(&self) -> Rc<HandGroup> {
         // A host that still knows a member's former store would fence that member.
         let is_known = |host: &RunningHost, peer: &RunningHost| {
@@ -59,8 +59,8 @@ impl Context {
         all(self.hand_groups().iter().map(|group| self.await_hand_group(group, GroupEpoch::ZERO))).await;
     }
 
-    /// Returns once the group has acknowledged a write after epoch `ended`, and all members of that life have its
-    /// state.
+    /// Returns once the group has acknowledged a write after epoch `ended`, and all members of the new epoch have the
+    /// group's state.
     async fn await_hand_group(&self, group: &HandGroup, ended: GroupEpoch) {
         loop {
             if let Some(epoch) = self.ask_hand_group(group, true).await.filter(|epoch| *epoch > ended) {

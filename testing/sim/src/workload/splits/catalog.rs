@@ -64,13 +64,15 @@ pub(crate) enum Mishap {
     WipedInitiator,
     /// The victim and the fourth of four hosts are decommissioned at once.
     TwoDecommissions,
-    /// The three are down several times, so that the catalog loses its quorum in the middle of operations.
+    /// The victim and the next two hosts are down several times, so that the catalog loses its quorum in the middle of
+    /// operations.
     Outages,
-    /// The catalog is rebuilt while the three are down, one of them with the only copy of a group. They then rejoin.
+    /// The catalog is rebuilt while the victim and the next two hosts are down. One of these hosts has the only copy of
+    /// a group. The three hosts then rejoin.
     Rebuild,
     /// The victim is down during a deletion, and the deleted group is restored.
     Reimport,
-    /// Two or all of the three are lost for good, and the cluster is recovered.
+    /// Two or all three of the victim and the next two hosts are lost for good, and the cluster is recovered.
     LostQuorum,
 }
 
@@ -82,13 +84,13 @@ impl Mishap {
         *rng.pick(&Self::OF_ONE_HOST)
     }
 
-    /// Every third is a lost quorum.
+    /// Every third mishap is a lost quorum.
     pub(super) fn in_turn(turn: u64) -> Self {
         let others = [&[Self::Outages, Self::Rebuild, Self::Reimport][..], &Self::OF_ONE_HOST].concat();
         if turn.is_multiple_of(3) { Self::LostQuorum } else { others[(turn - turn / 3 - 1) as usize % others.len()] }
     }
 
-    /// The number of hosts, if it needs a certain one.
+    /// The number of hosts, if the mishap needs a specific number.
     pub(super) fn hosts(self) -> Option<u64> {
         match self {
             Self::TwoDecommissions => Some(4),
@@ -170,7 +172,7 @@ impl RunningHost {
         Cluster::new(Arc::clone(&self.node))
     }
 
-    /// Starts a rebalance or a decommission. Those of [`Cluster`] would need a thread.
+    /// Starts a rebalance or a decommission. The methods of [`Cluster`] would need a thread.
     pub(super) fn execute(&self, goal: Goal) -> PendingCluster<Result<RebalanceReport, RebalanceError>> {
         let mut options = RebalanceOptions::default();
         options.stall_timeout = LONG_TIMEOUT;
@@ -293,7 +295,7 @@ impl Context {
         self.facts.has_suffered.set(true);
     }
 
-    /// Whether the root exists, and any catalog is initialized.
+    /// Whether the root exists, and the catalog is initialized if the run has one.
     pub(super) fn is_set_up(&self) -> bool {
         self.facts.has_root.get() && (!self.has(Feature::Catalog) || self.facts.has_suffered.get())
     }
@@ -464,7 +466,8 @@ impl Context {
         let contents = contents.map_err(|error| error.to_string())?;
         let status = self.on(&host.shared, host.cluster().controller_status(LONG_TIMEOUT)).await;
         if !self.facts.held.borrow().is_empty() {
-            // A creation or deletion waits for all its hosts, so the rest is checked after the victim's return.
+            // A creation or deletion waits for all its hosts, so the other groups are checked after the victim's
+            // return.
             let groups = self.oracle.groups().into_iter().map(|group| (group, 3));
             return self
                 .check_all_voters(groups, record.group)

@@ -1,5 +1,5 @@
-//! A client of the sharded store. Its routes go stale with each split, and it refreshes one only when a group refuses
-//! the key. It retries a write at the same group until that group answers, and only then follows the key.
+//! A client of the sharded store. Its routes go stale with each split, and it refreshes a route only when a group
+//! refuses the key. It retries a write at the same group until that group answers, and only then follows the key.
 
 use super::{Context, MILLI};
 use crate::check::splits::Floor;
@@ -14,7 +14,7 @@ use std::ops::Range;
 const REQUEST_NANOS: u64 = 20 * MILLI;
 /// Answers in 1,000 that are lost on the way to a client with a session.
 const LOST_PERMILLE: u32 = 150;
-/// The mean time until the client notices that. It is long enough for a split.
+/// The mean time until the client notices a lost answer. This time is long enough for a split.
 const LOST_NANOS: u64 = 100 * MILLI;
 /// Attempts at one group before a write is abandoned.
 const ATTEMPTS_MAX: usize = 30;

@@ -57,7 +57,7 @@ pub struct Shared {
     clock: Arc<SimClock>,
     timeout_nanos: u64,
     rng: RefCell<Rng>,
-    /// The running hosts of the living timeline, and the others.
+    /// The running hosts of the current timeline. `outsiders` has the other running hosts.
     hosts: RefCell<Vec<RunningHost>>,
     outsiders: RefCell<Vec<RunningHost>>,
     /// The hosts that are shutting down. They are in neither list, but may still run replicas.
@@ -77,7 +77,7 @@ pub struct RunningHost {
     pub shared: Arc<HostShared>,
     /// The host's cluster layer.
     pub node: Arc<Node>,
-    /// Has no owner once the process has ended.
+    /// This reference is dead once the host's process has ended.
     pub(super) life: Weak<()>,
     pub(super) starter: Arc<Starter>,
 }
@@ -93,7 +93,7 @@ impl RunningHost {
     }
 }
 
-/// Returns at the first poll at which `holds` does.
+/// Returns at the first poll at which `holds` is true.
 pub async fn until(holds: impl Fn() -> bool) {
     poll_fn(|_| if holds() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
@@ -190,7 +190,7 @@ impl Context {
         self.features.has(feature)
     }
 
-    /// Starts a task. The run ends only after it.
+    /// Starts a task. The run ends only after the task has ended.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.spawned.borrow_mut().push_back(Box::pin(task));
     }
@@ -209,7 +209,7 @@ impl Context {
         self.is_stopped.get()
     }
 
-    /// Makes a request of an operator, once those are not paused. Clients never pause.
+    /// Makes an operator's request, once operators are not paused. Clients never pause.
     pub async fn request<T>(&self, request: impl Future<Output = T>) -> T {
         until(|| !self.is_paused.get()).await;
         self.requests.set(self.requests.get() + 1);
@@ -282,7 +282,7 @@ impl Context {
         Duration::from_nanos(self.timeout_nanos / 2 + self.rng().below(self.timeout_nanos))
     }
 
-    /// The running hosts of the living timeline.
+    /// The running hosts of the current timeline.
     pub fn hosts(&self) -> Vec<RunningHost> {
         self.hosts.borrow().clone()
     }
@@ -306,7 +306,7 @@ impl Context {
         self.closing.borrow().clone()
     }
 
-    /// A running host that is not on the living timeline. No client or operator uses it.
+    /// A running host that is not on the current timeline. No client or operator uses it.
     pub(super) fn outsider(&self, id: HostId) -> Option<RunningHost> {
         self.outsiders.borrow().iter().find(|host| host.shared.config.host == id).cloned()
     }

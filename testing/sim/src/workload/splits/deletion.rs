@@ -1,4 +1,4 @@
-//! Deletes groups of the sharded store, at any moment or after arranging the most misleading view of one.
+//! Deletes groups of the sharded store, at any moment or after arranging the most misleading view of a group.
 //!
 //! A deleted group's keys no longer exist. Clients keep writing to them, and the oracle checks that none succeeds.
 
@@ -64,7 +64,7 @@ impl Deleter {
         }
     }
 
-    /// Cuts a member off, moves all members away, and then cuts their old hosts off. Returns those.
+    /// Cuts a member off, moves all members away, and then cuts their old hosts off. Returns the old hosts.
     async fn mislead(&self, group: GroupId) -> Option<BTreeSet<HostId>> {
         let context = &self.context;
         let members = context.any_replica(group)?.membership();

@@ -1,5 +1,5 @@
-//! Futures that heed their wakers, which the tasks do not. A real caller has its own thread, and acts on a result while
-//! the worker that delivered it is still in the middle of its round.
+//! Futures that are polled when they are woken, unlike the tasks, which ignore wakers. A real caller has its own
+//! thread, and acts on a result while the worker that delivered it is still in the middle of its round.
 
 use super::Context;
 use parking_lot::Mutex;

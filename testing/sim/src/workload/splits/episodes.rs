@@ -37,7 +37,7 @@ pub enum Episode {
     OnlineRestore,
     /// A group is rolled back.
     Rollback,
-    /// Hosts miss a rebuild of the catalog, and return. Only extensions draw it.
+    /// Hosts miss a rebuild of the catalog, and return. Only extensions draw this episode.
     Rebuild,
 }
 
@@ -93,7 +93,7 @@ impl Context {
             }
             match episodes.remove(at as usize) {
                 Episode::Lag => {
-                    // Random faults would often keep it from reaching its end.
+                    // Random faults would often keep the episode from reaching its end.
                     self.facts.is_calm.set(self.rng().chance(500));
                     run(Episode::Lag).await;
                     self.facts.is_calm.set(false);
@@ -118,8 +118,8 @@ impl Context {
         }
     }
 
-    /// A host is down or cut off while groups split and compact their logs. The first new group that it is then sent
-    /// splits while that snapshot is under way.
+    /// A host is down or cut off while groups split and compact their logs. The host is then sent snapshots of the new
+    /// groups. The first such group splits while its snapshot is under way.
     async fn lag(&self) -> Option<()> {
         let mut group = self.oracle.live_groups().into_iter().max_by_key(|group| self.oracle.keys_of(*group).len())?;
         let victim = self.pick(&self.voter_hosts(group))?;
@@ -196,8 +196,8 @@ impl Context {
         all(replicas.map(|replica| async move { self.snapshot(&replica).await })).await;
     }
 
-    /// Makes a group depend on its replica on `weak`: one voter misses a write, and the host of another then stays down
-    /// until every group has served.
+    /// Makes a group depend on its replica on `weak`. First, one voter misses a write. Then the host of another voter
+    /// stays down until every group has served.
     async fn outage(&self, group: GroupId, weak: HostId) -> Option<()> {
         let group = self.await_weakness(group, weak).await;
         let leader = self.replicas(group).into_iter().find(|r| r.leader().is_some_and(|(_, id)| id == r.replica));
@@ -206,7 +206,7 @@ impl Context {
         let behind = self.pick(&Vec::from_iter(others.into_iter().filter(|host| *host != down)))?;
         let key = self.pick(&self.oracle.keys_of(group))?;
 
-        // So the leader sends no further snapshot.
+        // A busy pool keeps the leader from sending a further snapshot.
         self.facts.busy_pool.set(Some((down, 1_000)));
         self.facts.held.replace([behind].into());
         until(|| self.host(behind).is_none()).await;
@@ -224,8 +224,8 @@ impl Context {
         Some(())
     }
 
-    /// Returns when a replica on `host` has lost its state, or that of `group` has got one. It may return earlier if
-    /// that has installed a snapshot, and has yet to recover from it.
+    /// Returns when a replica on `host` has lost its state, or when the host's replica of `group` has got a state. May
+    /// return earlier if the replica of `group` has installed a snapshot, and has yet to recover from it.
     async fn await_weakness(&self, group: GroupId, host: HostId) -> GroupId {
         let (start, patience_nanos) = (self.now(), self.rng().below(OUTCOME_NANOS));
         let replica = |group| self.host(host).and_then(|host| host.shared.group(group));
@@ -254,7 +254,7 @@ impl Context {
         }
     }
 
-    /// Returns once the cluster has got over an episode that has emptied the directories of these hosts.
+    /// Returns once the cluster has recovered from an episode that has emptied the directories of these hosts.
     async fn mend(&self, wiped: &BTreeSet<HostId>) {
         self.regain_voters(wiped).await;
         self.mend_hand_groups(wiped).await;
@@ -287,7 +287,7 @@ impl Context {
         flaw.or((members.voters.len() < VOTERS).then_some(Flaw::TooFewVoters))
     }
 
-    /// Does what no controller does.
+    /// Makes the repairs that no controller makes.
     async fn repair(&self, group: GroupId, flaw: Flaw) -> Option<()> {
         let (members, host) = (self.newest_members(group)?, self.pick(&self.hosts())?);
         let (placement, after, timeout) = (host.node.placement(), Some(members.change_id), self.timeout());

@@ -23,7 +23,7 @@ pub(super) struct Export {
 }
 
 impl Context {
-    /// Returns once a replica has exported the group. That becomes its latest export.
+    /// Returns once a replica has exported the group. The result becomes the group's latest export.
     pub(super) async fn export(&self, group: &HandGroup) -> Rc<Export> {
         loop {
             match self.export_once(group.id).await {

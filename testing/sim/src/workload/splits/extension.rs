@@ -11,7 +11,7 @@ use std::error::Error;
 use std::sync::Arc;
 
 impl Context {
-    /// The groups that have or have had keys. There is always one.
+    /// The groups that have or have had keys. There is always at least one such group.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
         Some(self.ranges()).filter(|ranges| !ranges.is_empty()).unwrap_or_else(|| self.oracle.groups())
     }
@@ -27,19 +27,19 @@ impl Context {
         range.unwrap_or_else(|| self.oracle.owner(self.any_key()))
     }
 
-    /// Whether [`Self::live_groups`] lacks none. It has no range whose hosts are all down.
+    /// Whether [`Self::live_groups`] is complete. That list omits a range whose hosts are all down.
     pub(super) fn sees_all_groups(&self) -> bool {
         let claims = self.claims();
         let faults = ownership_faults(claims.iter().map(|(group, descriptor)| (*group, &**descriptor)));
         !self.is_extension || (!claims.is_empty() && faults.iter().all(|fault| !fault.owners.is_empty()))
     }
 
-    /// The extension's groups of which a replica runs that is not retired.
+    /// The extension's groups that have a running replica which is not retired.
     fn ranges(&self) -> Vec<GroupId> {
         Vec::from_iter(BTreeSet::from_iter(self.claims().into_iter().map(|(group, _)| group)))
     }
 
-    /// The descriptors of those replicas.
+    /// The descriptors of the extension's running replicas that are not retired.
     fn claims(&self) -> Vec<(GroupId, Arc<RangeDescriptor>)> {
         let hosts = if self.is_extension { self.hosts() } else { Vec::new() };
         let replicas = hosts.iter().flat_map(|host| host.shared.registry.running());

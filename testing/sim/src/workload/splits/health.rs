@@ -1,5 +1,5 @@
-//! Checks that health tells the truth once the faults have healed: it reports a group exactly if that lacks its voters,
-//! its spread or its state. The truth is read from the hosts' memory, and not from their reports.
+//! Checks that health tells the truth once the faults have healed: health reports a group exactly if the group lacks
+//! its voters, its spread or its state. The truth is read from the hosts' memory, and not from their reports.
 
 use super::Context;
 use super::catalog::RETRY_NANOS;
@@ -24,7 +24,7 @@ pub(super) fn zone_of(host: HostId) -> String {
 }
 
 impl Context {
-    /// Takes one look while the cluster repairs itself. A flaw that outlasts the call must be in its findings.
+    /// Checks health once while the cluster repairs itself. A flaw that outlasts the call must be in its findings.
     pub(super) async fn check_flaws_are_reported(&self) -> Option<()> {
         self.pause(RETRY_NANOS).await;
         let before = Some(self.flaws()).filter(|flaws| !flaws.is_empty())?;
@@ -40,7 +40,7 @@ impl Context {
         Some(())
     }
 
-    /// Takes one look while the cluster repairs itself. A group that lacks voters or has lost its spread must be an
+    /// Checks health once while the cluster repairs itself. A group that lacks voters or has lost its spread must be an
     /// error.
     pub(super) async fn check_shortfalls_are_reported(&self) -> Option<()> {
         self.pause(RETRY_NANOS).await;
@@ -144,7 +144,7 @@ impl Context {
         flaws
     }
 
-    /// Whether a running host that is not retired is in a zone with two voters fewer than another.
+    /// Whether a running host that is not retired is in a zone with two voters fewer than another zone.
     fn is_crowded(&self, asked: &RunningHost, health: &Health, group: GroupId) -> bool {
         if asked.node.rpc().directory().iter().all(|entry| entry.zone.is_none()) {
             return false;

@@ -84,7 +84,7 @@ impl Context {
         self.facts.runs_wiped.get() && self.hosts().iter().all(lacks)
     }
 
-    /// The other hosts stay down, so that nothing tells the empty ones of their cluster.
+    /// The other hosts stay down, so that nothing tells the empty hosts of their cluster.
     async fn start_without_volumes(&self) {
         let count = self.rng().between(self.host_count / 2 + 1, self.host_count);
         let empty = self.draw_hosts(count);
@@ -135,7 +135,7 @@ impl Context {
 
     /// The host keeps its directory, and only claims another ID. So the checkers see a partition.
     async fn run_foreign_host(&self) {
-        // An empty host would rightly talk to it.
+        // An empty host would rightly talk to the foreign host.
         let has_cluster = |id| self.host(id).is_some_and(|host| host.cluster().record().is_some());
         self.wait_until(|| self.all_hosts().all(has_cluster)).await;
         let id = HostId(self.rng().between(1, self.host_count));

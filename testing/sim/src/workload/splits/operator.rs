@@ -121,7 +121,7 @@ impl Context {
         let (group, members) = (replica.group, replica.membership());
         let (host, after, timeout) = (self.pick(&self.hosts())?, Some(members.change_id), self.timeout());
         let free = self.free_host(&members);
-        // Any three voters serve without one host. With a witness they need not.
+        // Any three voters serve without one host. A group with a witness may be unable to serve.
         let adds = !self.is_mixed && self.rng().chance(400);
         let request = match free {
             Some(to) if adds => {

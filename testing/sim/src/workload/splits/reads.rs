@@ -1,7 +1,7 @@
 //! Reads of every kind at any replica of the sharded store: in bursts, while a replica catches up, and from the waker
 //! of a write, in the middle of the round that completes it.
 //!
-//! Invariant: no read waits for an earlier one, so a replica meets new reads in every state that it passes through.
+//! Invariant: no read waits for an earlier read, so a replica meets new reads in every state that it passes through.
 
 use super::context::{RunningHost, next_poll, until};
 use super::eager::when_woken;

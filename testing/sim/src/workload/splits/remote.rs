@@ -98,7 +98,7 @@ impl<S: Shards> Caller<S> {
             }
             context.pause(REQUEST_NANOS).await;
         }
-        // After the faults it must reach every group again, with the routes and sessions that it has.
+        // After the faults, the client must reach every group again, with the routes and sessions that it has.
         for group in context.oracle.live_groups() {
             while let Some(&key) = context.oracle.keys_of(group).first()
                 && context.oracle.deletion(group).is_none()
@@ -149,7 +149,7 @@ impl<S: Shards> Caller<S> {
                 Ok(position) => {
                     context.oracle.written(command, position, floor);
                     context.outcomes.borrow_mut().writes += 1;
-                    // The next command of the batch must follow it.
+                    // The next command of the batch must follow this write.
                     floor.len = position;
                 }
                 // A replica that has restarted no longer has the outputs of its sessions.
@@ -174,7 +174,8 @@ impl<S: Shards> Caller<S> {
         let (group, floor) = (self.routes[usize::from(key)], context.oracle.floor(key));
         let (timeout, was_used, query) = (context.timeout(), context.oracle.has_written(group), key.into());
         let outcome = if context.has(Feature::BoundedReads) && context.rng().chance(500) {
-            // The first read lets the replica answer the second by itself. Its clock may be slower by up to 5.5 %.
+            // The first read lets the replica answer the second read by itself. The replica's clock may be slower by up
+            // to 5.5 %.
             let bound = Duration::from_nanos(BOUND_NANOS * 93 / 100);
             let end = context.now().plus_nanos(BOUND_NANOS);
             context.pause(BOUND_NANOS / 2).await;

@@ -1,6 +1,6 @@
 //! Rolls a group back while its clients and operators go on, and often crashes the caller or a member.
 //!
-//! Checked: a rollback that has begun is never repeated, and finishes by itself. The new life appears only once every
+//! Checked: a rollback that has begun is never repeated, and finishes by itself. The new epoch appears only once every
 //! old replica has stopped, and has exactly the writes of the backup. Any other rollback leaves the group as it was.
 
 use super::backup::{Backup, Files};
@@ -22,7 +22,7 @@ const CALLER_PERMILLE: u32 = 700;
 /// The crashes in 1,000 that wait until an old replica refuses requests, so that the catalog has recorded the rollback.
 const AIMED_PERMILLE: u32 = 750;
 
-/// A rollback of a group of the sharded store, whose new life has not appeared yet.
+/// A rollback of a group of the sharded store, whose new epoch has not appeared yet.
 pub(super) struct Expected {
     group: GroupId,
     ended: GroupEpoch,
@@ -58,7 +58,8 @@ impl Context {
         Some(())
     }
 
-    /// Rolls back a range of an extension. Returns when its new life has appeared, or `None` if its keys have changed.
+    /// Rolls back a range of an extension. Returns when the range's new epoch has appeared, or `None` if the range's
+    /// keys have changed.
     pub async fn roll_back_range(&self, backup: &Backup, group: GroupId) -> Option<Time> {
         let (ended, (files, options)) = (self.current_epoch(group).await, self.draw_source(backup, group));
         self.oracle.unchecked_group(group);
@@ -92,8 +93,7 @@ impl Context {
         self.insist("a read of the catalog", |host| host.cluster().catalog(LONG_TIMEOUT)).await
     }
 
-    /// Makes attempts until the catalog records a life after epoch `ended`. Returns false if the group's keys have
-    /// changed.
+    /// Makes attempts until the catalog records an epoch after `ended`. Returns false if the group's keys have changed.
     pub(super) async fn roll_back(
         &self,
         group: GroupId,
@@ -185,7 +185,7 @@ impl Context {
         }
     }
 
-    /// Returns once the new life has a leader, and no host stores an earlier life.
+    /// Returns once the new epoch has a leader, and no host stores an earlier epoch.
     async fn await_new_life(&self, group: GroupId, ended: GroupEpoch) {
         self.awaits(format!("group {group} gets no leader after its rollback from epoch {ended}"));
         until(|| self.replicas(group).iter().any(|replica| replica.epoch() > ended && replica.leader().is_some()))
@@ -198,7 +198,7 @@ impl Context {
         self.facts.ended_lives.borrow_mut().insert(group, ended);
     }
 
-    /// Repeats the operator's cleanup if a host that was down for it has returned with a replica of an ended life.
+    /// Repeats the operator's cleanup if a host missed it, and has returned with a replica of an ended epoch.
     pub(super) async fn clean_up_returned_hosts(&self) -> Option<()> {
         let remains = |(group, ended): (&GroupId, &GroupEpoch)| self.stored_epochs(*group).iter().any(|it| it <= ended);
         let is_needed = self.facts.ended_lives.borrow().iter().any(remains);
@@ -206,8 +206,9 @@ impl Context {
         self.on(&host.shared, host.cluster().remove_stray_replicas(LONG_TIMEOUT)).await?.ok().map(drop)
     }
 
-    /// Continues the reference history from the backup, as soon as a host stores the new life of a group that is rolled
-    /// back. The driver calls this after each round, since that life may serve before the tasks are polled again.
+    /// Continues the reference history from the backup, as soon as a host stores the new epoch of a group that is
+    /// rolled back. The driver calls this after each round, since the new epoch may serve before the tasks are polled
+    /// again.
     pub(crate) fn follow_rollback(&self, hosts: &[SimHost], at: usize) {
         let engine = |host: &'_ SimHost| host.incarnation.as_ref().map(|it| std::sync::Arc::clone(&it.host.shared));
         let has_appeared = |expected: &mut Expected| {

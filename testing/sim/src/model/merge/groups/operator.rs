@@ -27,7 +27,7 @@ impl Groups {
                 if self.rules.has(Rule::ReplayedChildChecks) {
                     child.begin_epoch(state.epoch + 1, self.rules);
                 }
-                // Nothing ranks this child below one of a split that did commit.
+                // Nothing ranks this child below the child of a committed split.
                 if state.children[group] != 0 {
                     state.accept_rows(&child, child.keys());
                 }
@@ -43,7 +43,7 @@ impl Groups {
             if self.setting.has_admission && self.admission(state, group)? != Admission::Admitted {
                 return None;
             }
-            // What the export has is required again, unless a newer copy is left.
+            // The export's writes are required again, unless a newer copy is left.
             for key in range.keys().map(usize::from) {
                 state.required[key] = state.required[key].max(range.rows[key]);
             }

@@ -32,7 +32,8 @@ impl State {
         Ok(())
     }
 
-    /// Requires no more than the newest copy that is left. A range that must yield a key cannot keep later ones.
+    /// Lowers each key's requirement to the newest copy that is left. A range that must yield a key cannot keep the
+    /// keys after it.
     pub(super) fn accept_losses(&mut self) {
         let is_active = |range: &Range| range.claims() && range.state != RangeState::Checking;
         let must_yield = |range: &Range, key| {

@@ -77,7 +77,7 @@ impl Context {
     }
 
     /// Rebuilds the catalog while hosts are down. They return, and those that are excluded rejoin as the runbook says.
-    /// Returns the number of those.
+    /// Returns the number of excluded hosts.
     pub async fn rebuild_and_rejoin(&self) -> u64 {
         self.await_catalog_voters().await;
         let away = self.lose_hosts().await;
@@ -163,7 +163,7 @@ impl Context {
         self.write_ledger(&*self.any_replica(SUBJECT)?).await
     }
 
-    /// Returns the number of its writes.
+    /// Returns the number of writes in `SUBJECT`.
     pub(crate) async fn read_subject(&self) -> Option<u64> {
         self.read_ledger(&*self.any_replica(SUBJECT)?).await
     }

@@ -117,7 +117,8 @@ impl Context {
         self.wait_until(|| self.facts.to_wipe.borrow().is_empty()).await;
     }
 
-    /// A cluster with ordinary groups loses none of their hosts. One that can restore a group often loses all of its.
+    /// A cluster with ordinary groups loses none of their hosts. A cluster that can restore a group often loses all
+    /// hosts of that group.
     fn draw_lost_hosts(&self) -> BTreeSet<HostId> {
         if self.features.with_catalog(Feature::OnlineRestores) && self.rng().chance(500) {
             let voters = self.voter_hosts(self.any_group());
@@ -130,9 +131,9 @@ impl Context {
         if self.has(Feature::Repeats) { self.draw_hosts(lost.len() as u64) } else { lost }
     }
 
-    /// Whether a lost host runs on a store that no survivor had seen, and whose groups cannot have told them of it:
-    /// they are restored and name no store, or are lost entirely without a catalog. Nothing tells that store from a new
-    /// store.
+    /// Whether a lost host's store looks like a new store. This requires that no survivor has seen the store, and that
+    /// the host's groups cannot have reported it. Such groups are restored and name no store, or are lost entirely in a
+    /// cluster without a catalog.
     fn is_like_new(&self, host: HostId, lost: &BTreeSet<HostId>) -> bool {
         let Some(RunningHost { shared, .. }) = self.host(host) else { return false };
         let ban = (host, shared.incarnations.store());
