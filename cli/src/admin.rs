@@ -1,7 +1,8 @@
-//! Sends a request to a running host, and tells one that works on it from one that is stopped or hung.
+//! Sends a request to a running host, and distinguishes a host that is working on the request from a host that is
+//! stopped or hung.
 //!
-//! A request may be silent for much longer than its timeout. So a silent host is pinged on a second connection, which
-//! every release answers at once, if only with an error.
+//! A request may be silent for much longer than its timeout. So a silent host is pinged on a second connection. Every
+//! release answers a ping at once, if only with an error.
 
 use longboat::{AdminClient, AdminError};
 use serde_json::{Value, json};
@@ -9,7 +10,7 @@ use std::io::ErrorKind;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-/// The silence before the first ping, and between two.
+/// The silence before the first ping, and between two pings.
 const FIRST_PING: Duration = Duration::from_millis(200);
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A ping may take as long as the request's timeout, within these bounds.
@@ -37,7 +38,7 @@ pub(crate) fn request(
     if std::thread::Builder::new().spawn(send).is_err() {
         return client.request(request, silence_max, progress);
     }
-    // A request that carries no timeout has it as its `silence_max`.
+    // If a request carries no timeout, its `silence_max` is its timeout.
     let ping_timeout = timeout_of(request).clamp(PING_TIMEOUT_MIN, PING_TIMEOUT_MAX).min(silence_max);
     let (mut pause, mut unanswered) = (FIRST_PING, None);
     loop {

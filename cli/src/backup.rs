@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// What to do about a backup whose only fault is in the keys of its exports. It cannot be resumed.
+/// What to do about a backup whose only fault is in the keys of its exports. Such a backup cannot be resumed.
 const OWNERSHIP_REMEDY: &str = "back up into a new directory once `longboat cluster health` exits with 0";
 
 #[derive(Debug, Subcommand)]
@@ -141,7 +141,7 @@ fn lacking(manifest: &BackupManifest) -> impl Iterator<Item = &SkippedGroup> {
     manifest.skipped.iter().filter(|skipped| !skipped.is_unselected())
 }
 
-/// Names each group that the backup lacks or holds without a read barrier, and each host that may have more.
+/// Names each group that the backup lacks or holds without a read barrier, and each host that may have more groups.
 fn warn_of_gaps(manifest: &BackupManifest) {
     for skipped in lacking(manifest) {
         text::note(format_args!("warning: group {} is not in the backup: {}", skipped.group, skipped.reason));

@@ -18,7 +18,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The lifetime of a CA, and so the longest one of a host's certificate.
+/// The lifetime of a CA, and so the longest lifetime of a host's certificate.
 const CA_DAYS: u64 = 3_650;
 /// Certificates start this early, for hosts whose clocks are behind.
 const BACKDATING: Duration = Duration::from_secs(3_600);
@@ -113,7 +113,7 @@ pub(crate) fn run(cert: Cert) -> Result<(), Box<dyn Error>> {
         Cert::Reload(host) => return live::reload_tls(&host),
     };
     if request.deployment_id.is_empty() {
-        // A default could replace working certificates with those of another deployment.
+        // A default could replace working certificates with the certificates of another deployment.
         if !is_new {
             return Err("`cert issue` needs --deployment-id; without it, `cert init` used 0".into());
         }
@@ -205,7 +205,7 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Box<dyn Error>> {
     written.map_err(|error| failed("write", path, error))
 }
 
-/// Moves all files of `staging` to `dir`, or none if one of them exists and may not be replaced.
+/// Moves all files of `staging` to `dir`, or no file if any file already exists there and may not be replaced.
 fn publish(staging: &Path, dir: &Path, replace: bool) -> Result<(), Box<dyn Error>> {
     let names = fs::read_dir(staging)?.map(|entry| entry.map(|entry| entry.file_name()));
     let names = names.collect::<Result<BTreeSet<_>, _>>()?;

@@ -7,7 +7,7 @@ use serde_json::json;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A median sync below this has not reached a storage device.
+/// A median sync below this time has not reached a storage device.
 const DURABLE_SYNC_MIN: Duration = Duration::from_micros(10);
 /// The worst 99th percentile and throughput, in bytes per second, for each verdict. The second latency is a tenth of
 /// the default election timeout.

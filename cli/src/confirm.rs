@@ -5,7 +5,7 @@ use crate::text::{note, printable};
 use std::fmt::{self, Display};
 use std::io::{self, IsTerminal, Write};
 
-/// Asks a question on the terminal. Fails unless there is one, and the answer is yes.
+/// Asks a question on the terminal. Fails unless there is a terminal, and the answer is yes.
 pub(crate) fn ask(question: &str) -> Outcome<()> {
     let mut answer = String::new();
     if io::stdin().is_terminal() {
@@ -15,13 +15,14 @@ pub(crate) fn ask(question: &str) -> Outcome<()> {
     if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") { Ok(()) } else { Err(NotConfirmed.into()) }
 }
 
-/// Warns of `risk`, and then asks if it may and there is a terminal. Scripts go ahead, as they always have.
+/// Warns of `risk`. Then asks for confirmation if `may_ask` is set and there is a terminal. Scripts continue without a
+/// question.
 pub(crate) fn or_warn(risk: &str, may_ask: bool) -> Outcome<()> {
     note(format_args!("warning: {risk}"));
     if may_ask && io::stdin().is_terminal() && io::stderr().is_terminal() { ask("Go ahead?") } else { Ok(()) }
 }
 
-/// What groups with this many voters do not survive, if it is a single failure.
+/// Describes the single failure that groups with `count` voters do not survive, if there is such a failure.
 pub(crate) fn risk_of_replicas(count: u64) -> Option<String> {
     let harm = match count {
         1 => "any further replicas are deleted, and the loss of one disk loses its groups' data",

@@ -197,7 +197,8 @@ fn exit_code(outcome: Outcome<bool>) -> ExitCode {
     }
 }
 
-/// Exits if the arguments are invalid. clap's message quotes them, so it is made from escaped ones.
+/// Exits if the arguments are invalid. clap's message quotes the arguments, so the message is built from escaped
+/// arguments.
 fn parse_options() -> Options {
     let parse = |arguments: Vec<OsString>| {
         let mut command = ignore_variables(Options::command());
@@ -210,8 +211,8 @@ fn parse_options() -> Options {
     })
 }
 
-/// Treats an environment variable as unset if a flag overrides it, or if it is empty. clap would refuse an empty one as
-/// a flag without a value.
+/// Treats an environment variable as unset if a flag overrides it, or if it is empty. clap would refuse an empty
+/// variable as a flag without a value.
 fn ignore_variables(command: clap::Command) -> clap::Command {
     let is_ignored =
         |name: &OsStr| target::is_overridden(name) || std::env::var_os(name).is_some_and(|value| value.is_empty());

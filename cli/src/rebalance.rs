@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// How long the host may send nothing. It reports several times per second, except while it surveys the cluster.
 const SILENCE_MAX: Duration = Duration::from_secs(600);
-/// The most groups that a warning names. The JSON has all.
+/// The most groups that a warning names. The JSON has all groups.
 const LISTED_MAX: usize = 20;
 
 #[derive(Debug, Subcommand)]

@@ -61,7 +61,7 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
             ),
         )?;
     }
-    // A host that is cut off cannot know whether the others have one.
+    // A host that is cut off cannot know whether the other hosts have a catalog.
     let is_connected = status["excluded"].is_null() && status["disconnected"].is_null() && awaited.is_empty();
     if status["has_catalog"] == false && is_connected && !items(&status["peers"]).is_empty() {
         out.field("warning", "there is no catalog, so nothing is repaired; run `longboat cluster init`")?;
@@ -205,7 +205,7 @@ pub(crate) fn state(status: &Value) -> String {
     }
 }
 
-/// Describes a health that is not fit, unless its cause is one that has a state of its own.
+/// Describes a host's health if the host is not fit, unless the cause is shown as a separate state.
 pub(crate) fn ailment(health: &Value) -> Option<String> {
     let cause = health["cause"].as_str().filter(|cause| !["draining", "unreachable", "failed"].contains(cause));
     cause.map(|_| format!("{} ({})", cell(&health["state"]), cell(&health["cause"])))

@@ -27,7 +27,7 @@ pub(crate) struct Serve {
     #[arg(long, group = "mode")]
     dev: bool,
     /// For --dev: the directory that keeps the data between runs.
-    // Not from the environment, which may name the directory of a real host.
+    // This value is not read from the environment, which may name the directory of a real host.
     #[arg(long, value_name = "DIR", default_value = "longboat-data", conflicts_with = "config")]
     data_dir: PathBuf,
     /// For --dev: the loopback address of the endpoint. Port 0 takes any free port.

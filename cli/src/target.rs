@@ -60,7 +60,7 @@ impl RunningHost {
         self.data_dir.as_deref()
     }
 
-    /// Like [`Self::absolute`], for a cluster backup, which may be at a URL. One with credentials never reaches the
+    /// Like [`Self::absolute`], for a cluster backup, which may be at a URL. A URL with credentials never reaches the
     /// host's log.
     pub(crate) fn backup_location(&self, path: &Path) -> Outcome<String> {
         match longboat::BackupLocation::of(path)? {
@@ -80,8 +80,8 @@ impl RunningHost {
     }
 }
 
-/// Whether the command line names a host in the other way than the environment `variable` does, and so takes
-/// precedence.
+/// Whether the command line overrides the environment `variable`. It does so if one names the host by its data
+/// directory, and the other by its endpoint.
 pub(crate) fn is_overridden(variable: &std::ffi::OsStr) -> bool {
     let has = |flag| std::env::args_os().any(|argument| argument.to_string_lossy().split('=').next() == Some(flag));
     (variable == DATA_DIR_VARIABLE && has("--endpoint")) || (variable == ENDPOINT_VARIABLE && has("--data-dir"))

@@ -75,7 +75,7 @@ pub(crate) fn printable(text: &str) -> String {
 fn escape(text: &str, escaped: impl Fn(char) -> String) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
-        // The ranges separate lines or reorder text.
+        // The characters in these ranges separate lines or reorder text.
         if c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
             safe.push_str(&escaped(c));
         } else {

@@ -33,7 +33,7 @@ use std::time::Duration;
 const FIRST_INTERVAL: Duration = Duration::from_millis(200);
 /// How much longer than the interval the host may take to answer.
 const GRACE: Duration = Duration::from_secs(30);
-/// How much longer than the interval it may be silent before the screen says so.
+/// How much longer than the interval the host may be silent before the screen says so.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// The pause before connecting again after an error.
 const BACKOFF: Duration = Duration::from_secs(1);
@@ -84,7 +84,7 @@ impl Top {
     }
 }
 
-/// Asks for the cluster's health while its page is shown, because that costs every host something.
+/// Asks for the cluster's health while the cluster page is shown, because each request costs every host something.
 fn keep_checking(client: &AdminClient, interval: Duration, is_shown: &AtomicBool, events: &SyncSender<Event>) {
     let request = json!({ "command": "cluster", "name": "health" });
     loop {

@@ -36,7 +36,7 @@ const POINTER: &str = "current";
 pub enum Change {
     /// Sets a key.
     Set(Bytes, Bytes),
-    /// Adds one to the number of a key; one that is not there counts as 0.
+    /// Adds one to the number stored at a key. A missing key counts as 0.
     Add(Bytes),
 }
 
@@ -60,7 +60,7 @@ pub enum Question {
     All,
 }
 
-/// The answer.
+/// The answer to a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shown {
     /// The value, if the key is there.
@@ -172,7 +172,8 @@ fn applied_of(db: &DB) -> Result<Index, MachineError> {
 }
 
 impl DiskKv {
-    /// The state in this directory, which is made when it is not there. Nothing is opened yet.
+    /// Returns the state machine for `dir`, without opening anything. A missing directory is created when the state
+    /// machine opens.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into(), env: None, db: None, applied: Index::ZERO }
     }
@@ -341,7 +342,8 @@ impl DiskMachine for DiskKv {
             outputs.push(pending.apply(change)?);
             self.applied = index;
         }
-        // One batch holds the effects and the index, so the storage never has one without the other.
+        // One batch holds the effects and the index, so the storage never has the effects without the index, or the
+        // reverse.
         pending.batch.put(APPLIED_KEY, self.applied.0.to_le_bytes());
         db.write_without_wal(pending.batch).map_err(failed)
     }

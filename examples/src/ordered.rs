@@ -4,8 +4,8 @@
 //! therefore lose a batch and keep a later batch, whose applied index would stop Longboat from applying the lost
 //! commands again.
 //!
-//! Invariant: a memtable is replaced only here, right after a sync. RocksDB itself would do that at the write after the
-//! one that fills the memtable, so this module flushes at half of that size.
+//! Invariant: a memtable is replaced only here, right after a sync. RocksDB itself would replace a full memtable at the
+//! next write, so this module flushes when the memtable is half full.
 
 use longboat::MachineError;
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use rocksdb::{DB, FlushOptions, WriteBatch};
 
 /// Half of RocksDB's default `write_buffer_size`, which the database must keep.
 const FLUSH_BYTES: usize = 32 << 20;
-/// More than a memtable needs for an entry besides its key and value.
+/// An upper bound of the bytes that a memtable needs for an entry, in addition to its key and value.
 const ENTRY_BYTES: usize = 64;
 
 /// Makes all writes, flushes and ingests of one database.

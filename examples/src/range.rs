@@ -1,7 +1,7 @@
 //! A state machine whose groups each own a range of keys, and share one RocksDB per host.
 //!
 //! Keys are stored as they are, so a split moves no data. Invariants: the stored ranges never overlap, and every key
-//! lies in one of them. A range without an applied index is incomplete, and is not read.
+//! lies in a stored range. A range without an applied index is incomplete, and is not read.
 
 use crate::ordered::OrderedWriter;
 use longboat::{Commands, DiskMachine, GroupId, Index, MachineError, OutputCodec, Postcard, RecoveredFiles, SavePart};
@@ -23,9 +23,9 @@ type Row = (Box<[u8]>, Box<[u8]>);
 pub const END: &str = "\u{10FFFF}";
 /// The size of each SST file of a snapshot.
 const FILE_BYTES: u64 = 16 << 20;
-/// The range deletions after which the memtable is flushed. Nested ones need memory quadratic in their number.
+/// The range deletions after which the memtable is flushed. Nested deletions need memory quadratic in their number.
 const RANGE_DELETIONS_MAX: u64 = 100;
-/// The column families besides that of the keys.
+/// The column families other than the default family, which holds the keys.
 const FAMILIES: &[&str] = &["meta", "refused"];
 
 /// A write.
@@ -42,11 +42,11 @@ pub enum Command {
 pub enum Query {
     /// A key's value.
     Get(String),
-    /// The number of keys from this one to the end of its range.
+    /// The number of keys from this key to the end of its range.
     Count(String),
 }
 
-/// The result of either.
+/// The result of a write or a read.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// The command was applied.
@@ -64,7 +64,8 @@ pub enum Reply {
 struct Meta {
     keys: Range<String>,
     applied: Index,
-    /// The first key and group of some later ranges, in descending order. The last one begins where `keys` ends.
+    /// The first key and group of some later ranges, in descending order. The last range in the list begins where
+    /// `keys` ends.
     later: Vec<(String, GroupId)>,
 }
 
@@ -170,8 +171,8 @@ impl Store {
         Ok(batch)
     }
 
-    /// Replaces a group's state by an incomplete one with `keys`, unless another group has any of them. Ranges only
-    /// shrink, so the wider of two that overlap is the older.
+    /// Replaces a group's state with an incomplete state that has `keys`, unless another group has any of those keys.
+    /// Ranges only shrink, so if two ranges overlap, the wider range is older.
     fn claim(&self, group: GroupId, keys: &Range<String>) -> Result {
         let _claims = self.claims.lock();
         for (other, Meta { keys: theirs, .. }) in self.ranges()? {
@@ -371,7 +372,7 @@ impl DiskMachine for RangeKv {
         self.store.write(self.store.deletion(child.keys)?, &[(self.group, &self.meta)])
     }
 
-    /// Hosts of different builds compare this, so neither the function nor its input may ever change.
+    /// Hosts of different builds compare this hash, so neither the function nor its input may ever change.
     fn state_hash(&self) -> Option<u64> {
         let (at, Range { start, end }, mut hasher) = (self.store.db.snapshot(), &self.meta.keys, SipHasher13::new());
         for row in scan(&at, start..end) {

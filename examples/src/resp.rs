@@ -308,7 +308,7 @@ mod tests {
         }
     }
 
-    /// Every input that a fuzzer found worth keeping: its first byte says where the others are cut.
+    /// Runs every input that a fuzzer has kept. An input's first byte says where its remaining bytes are cut.
     #[test]
     fn commands_are_the_same_however_they_are_cut() {
         let corpus = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/resp");
@@ -326,7 +326,7 @@ mod tests {
                     parts.extend_from_slice(back);
                     (part, added) = (parse(&mut parts), true);
                 }
-                // The part may be refused before the whole has come so far.
+                // A prefix of the input may be refused before the rest has arrived.
                 let all = parse(&mut whole);
                 assert_eq!(part.is_err(), all.is_err(), "{}", file.display());
                 if !matches!(part, Ok(Some(_))) {

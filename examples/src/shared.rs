@@ -62,7 +62,7 @@ fn flush_on_request(db: &DB, requests: &Receiver<SyncRequest>) -> u64 {
     flushes
 }
 
-/// A group's value. A command replaces it, and its output is its index.
+/// A group's value. A command replaces the value, and outputs the command's log index.
 #[derive(Clone, Debug)]
 pub struct Register {
     store: SharedStore,

@@ -88,7 +88,7 @@ fn open(disk: &testing::Storage) -> impl Fn() -> io::Result<LoggedStore> + Send 
     move || LoggedStore::open(&*files, dir)
 }
 
-/// `M`, but a request that leaves its span fails the run, and not merely itself.
+/// Behaves like `M`, but a request that leaves its span fails the whole simulation run.
 struct Strict<M>(PhantomData<M>);
 
 impl<M: RangeMachine> RangeMachine for Strict<M> {

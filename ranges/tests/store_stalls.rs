@@ -1,5 +1,5 @@
 //! A host whose RocksDB stalls gives up its leaders. The test stops the compactions of its whole process, so it has its
-//! own.
+//! own test binary.
 #![allow(clippy::unwrap_used)]
 
 use longboat::{HostId, ReplicaId};
@@ -41,7 +41,7 @@ fn leadership_leaves_a_host_whose_store_stalls_and_writes_go_on() {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _over = SetOnDrop(&is_over);
-        // Too little to fill the store's buffer, so that no state machine stalls.
+        // These writes are too small to fill the store's buffer, so that no state machine stalls.
         scope.spawn(|| {
             for number in (0..2_000_u32).take_while(|_| !is_over.load(SeqCst)) {
                 kv.put([number as u8], vec![1; 1_000]).wait().unwrap();

@@ -42,8 +42,8 @@ impl Entry {
 }
 
 impl Version {
-    /// Both versions of a key that the reading transaction has written itself. In a backup, they also stand for a
-    /// committed write that had not got its version yet.
+    /// The `version` and `created` of a key that the reading transaction has written itself. In a backup, this value
+    /// also stands for a committed write that had no version yet.
     pub const UNCOMMITTED: Self = Self(u128::MAX);
 
     pub(crate) fn of(position: Position) -> Self {

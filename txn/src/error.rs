@@ -51,12 +51,13 @@ impl Error {
         Self::new(ErrorKind::Conflict, "the keys that this attempt has read may have changed")
     }
 
-    /// For a step that commits nothing, even if the step has been applied.
+    /// Marks the error as having no effect. Use this for a step that commits nothing, even if the step has been
+    /// applied.
     pub(crate) fn without_effect(self) -> Self {
         Self { may_have_applied: false, ..self }
     }
 
-    /// For a reply that the request never gets from a host that runs this crate's machine.
+    /// The error for a reply that the request never gets from a host that runs this crate's machine.
     pub(crate) fn unexpected_reply() -> Self {
         Self { may_have_applied: true, ..Self::new(ErrorKind::Failed, "a range has sent an unexpected reply") }
     }

@@ -18,7 +18,7 @@ pub const KEYS_BYTES_MAX: usize = 1 << 20;
 /// The size of the keys and values that a transaction reads: 16 MiB.
 pub const READ_BYTES_MAX: usize = 16 << 20;
 /// The size of the values that a transaction replaces or deletes in one range: 16 MiB.
-// Replicas decide by this limit, so it must never change.
+// Replicas use this limit to decide a command's outcome, so it must never change.
 pub const REPLACED_BYTES_MAX: usize = 16 << 20;
 /// The calls by which a transaction reads: 1,000. Each call checks all earlier reads again, so read many keys with
 /// [`get_many`](crate::Tx::get_many) or a scan.

@@ -82,7 +82,7 @@ fn counts(counts: impl IntoIterator<Item = (String, u64)>) -> String {
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }
 
-/// The number of a finding's groups, and the first of them.
+/// The number of a finding's groups, and the first few groups.
 pub(crate) fn groups(finding: &Value) -> String {
     let listed: Vec<_> = items(&finding["groups"]).iter().take(LISTED_MAX).map(cell).collect();
     let more = if finding["group_count"] == listed.len() { "" } else { ", ..." };

@@ -104,7 +104,7 @@ pub(crate) fn run(Cluster { target, json, command }: Cluster) -> ExitCode {
     }
 }
 
-/// Reports invalid arguments of any command. Those of `cluster --json` are reported as JSON.
+/// Reports invalid arguments of any command. Invalid arguments of `cluster --json` are reported as JSON.
 pub(crate) fn exit_with_usage(error: &clap::Error) -> ! {
     let is_cluster = std::env::args_os().nth(1).is_some_and(|command| command == "cluster");
     if is_cluster && error.use_stderr() && std::env::args_os().any(|argument| argument == "--json") {

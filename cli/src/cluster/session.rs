@@ -67,7 +67,7 @@ impl Session {
         Out::with(|out| if self.json { out.json(result) } else { text(out) })
     }
 
-    /// Asks a question on the terminal. Fails unless there is one, and the answer is yes.
+    /// Asks a question on the terminal. Fails unless there is a terminal, and the answer is yes.
     pub(super) fn confirm(&self, question: &str) -> Outcome<()> {
         if self.json { Err(NotConfirmed.into()) } else { confirm::ask(question) }
     }

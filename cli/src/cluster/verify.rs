@@ -7,7 +7,7 @@ use crate::{Outcome, time_within};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// The groups of each outcome that the text lists. The JSON has all.
+/// The most groups that the text lists for each outcome. The JSON has all groups.
 const LISTED_MAX: usize = 20;
 /// Each outcome, with its remedy.
 const OUTCOMES: [(&str, &str); 3] = [

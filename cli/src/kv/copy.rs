@@ -186,7 +186,7 @@ impl Pair {
         self.source.as_ref() == entry.map(|entry| &entry.value) && entry.is_none_or(|entry| entry.expires_at.is_none())
     }
 
-    /// What a transaction counts for the key, which it both reads and writes.
+    /// The bytes that a transaction counts for the key, which the transaction both reads and writes.
     fn bytes(&self) -> usize {
         let replaced = self.target.as_ref().map_or(0, |entry| entry.value.len());
         2 * self.key.len() + self.source.as_ref().map_or(0, Vec::len) + replaced

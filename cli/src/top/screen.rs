@@ -169,7 +169,7 @@ impl Screen {
     }
 }
 
-/// Divides `area` between two panels that need these widths. The left one gets two fifths if both then fit.
+/// Divides `area` between two panels that need these widths. The left panel gets two fifths if both then fit.
 fn beside(area: Rect, left: u16, right: u16) -> [Rect; 2] {
     let left = (area.width / 5 * 2).min(area.width.saturating_sub(right)).max(left);
     Layout::horizontal([Length(left), Fill(1)]).areas(area)

@@ -18,7 +18,7 @@ pub(super) fn panel(title: &str, area: Rect) -> Block<'static> {
     Block::bordered().border_style(Color::DarkGray).title(format!(" {title} ").cyan().bold())
 }
 
-/// Draws lines. The last one that fits says how many others do not.
+/// Draws lines. The last line that fits says how many lines are left out.
 pub(super) fn lines(frame: &mut Frame<'_>, area: Rect, mut lines: Vec<Line<'_>>) {
     let (width, height) = (usize::from(area.width), usize::from(area.height));
     if lines.len() > height {

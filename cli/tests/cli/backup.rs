@@ -120,7 +120,7 @@ fn a_url_is_not_taken_for_a_directory() {
     let (dir, stopped, advice) = (temp_dir(), made(), "is a URL");
     let source = serving(&dir);
     expect(&run_in(&dir, "cluster init --data-dir data"), true, "");
-    // The operating system would take the URL for a path below this.
+    // The operating system would take the URL for a path below this directory.
     std::fs::create_dir_all(dir.path().join("s3:/bucket")).unwrap();
     for command in [
         "snapshot verify",

@@ -24,7 +24,7 @@ fn empty_hosts() -> Hosts {
     })
 }
 
-/// Each group's sum is its ID. Host 1 has no replica of the odd ones.
+/// Each group's sum is its ID. Host 1 has no replica of the groups with odd IDs.
 fn cluster() -> Hosts {
     let hosts = empty_hosts();
     text(hosts.dir(1), "cluster init --new");

@@ -104,7 +104,8 @@ fn a_backup_uploads_many_small_exports_or_parts_at_once() {
 #[test]
 fn an_export_is_read_back_only_if_the_store_would_take_a_damaged_upload() {
     with_s3(|s3| {
-        // Some of these end within a few bytes of a chunk's end, so their last chunk overlaps their first.
+        // Some of these exports end within a few bytes of a chunk's end, so their last chunk overlaps their first
+        // chunk.
         let sizes = Vec::from_iter([0, 9 << 20].into_iter().chain((0..24).map(|step| (256 << 10) - 20 * step)));
         let hosts = cluster(&sizes);
         for (prefix, unchecked, expected) in [("a", "nothing", 0), ("b", "partNumber=", 1), ("c", "PUT", sizes.len())] {

@@ -125,7 +125,7 @@ fn a_kms_key_alone_encrypts_every_object() {
 fn a_store_that_refuses_quoted_etags_takes_a_backup_and_still_keeps_two_apart() {
     with_s3(|s3| {
         let hosts = cluster(&SIZES);
-        // As an earlier attempt leaves it.
+        // An earlier attempt leaves such an empty lock.
         s3.put("p/LOCK", b"");
         let refused = Fault::Refuse(412, "PreconditionFailed");
         s3.inject_by_head(move |head| if head.contains("if-match: \"") { refused } else { Fault::None });

@@ -1,14 +1,14 @@
-//! Parses and validates configuration files, including mutated ones. These tests are here because they need JSON.
+//! Parses and validates configuration files, including mutated files. These tests are here because they need JSON.
 
 use longboat::{Compression, GroupConfig, GroupId, HostId, NodeHostConfig, ReplicaId};
 use std::path::Path;
 
 /// Files that are changed at random and read.
 const CHANGED: u64 = 20_000;
-/// What a byte is replaced by: these make other numbers, names and values.
+/// The bytes that replace a byte of the file. They produce different numbers, names and values.
 const BYTES: &[u8] = b"0189-.e\"{}[],: nulltrufas\\\x00\xff";
 
-/// Whether it is a configuration whose fields are all within their limits.
+/// Whether `bytes` is a configuration whose fields are all within their limits.
 fn is_valid(bytes: &[u8]) -> bool {
     let host = serde_json::from_slice::<NodeHostConfig>(bytes).is_ok_and(|config| config.validate().is_ok());
     host || serde_json::from_slice::<GroupConfig>(bytes).is_ok_and(|config| config.validate().is_ok())

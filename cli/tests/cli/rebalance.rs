@@ -20,7 +20,7 @@ fn no_hosts() -> Hosts {
     })
 }
 
-/// Opens a host on an empty directory, in place of any that has its ID.
+/// Opens a host on an empty directory, in place of any host that has its ID.
 fn open_empty(hosts: &mut Hosts, id: u64) {
     hosts.wipe(id);
     hosts.open(id);

@@ -22,7 +22,7 @@ fn reference() -> PathBuf {
 
 fn help(command: &[&str]) -> String {
     let mut program = Command::new(env!("CARGO_BIN_EXE_longboat"));
-    // The help shows the values of these.
+    // The help shows the values of these variables.
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("LONGBOAT_")) {
         program.env_remove(name);
     }

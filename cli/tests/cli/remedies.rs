@@ -1,4 +1,4 @@
-//! Each test causes a finding, runs the commands that its remedy prints, and sees it go.
+//! Each test causes a finding, runs the commands that its remedy prints, and checks that the finding disappears.
 
 use crate::cert::cert;
 use crate::cluster::{json, on, refusal, text};
@@ -167,7 +167,7 @@ fn issue(dir: &Path, host: u64, age_hours: u64, hours_left: u64) {
 #[test]
 fn certificates_that_expire_soon_share_one_warning() {
     let (hosts, files) = start_tls();
-    // Host 2's is short-lived, and has a third of its lifetime left.
+    // Host 2's certificate is short-lived, and has a third of its lifetime left.
     for (id, age_hours, hours_left) in [(1, 300 * 24, 13 * 24), (2, 16, 8), (3, 19, 5)] {
         issue(files.path(), id, age_hours, hours_left);
         text(hosts.dir(id), "cert reload");

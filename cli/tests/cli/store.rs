@@ -68,7 +68,7 @@ fn problems(dir: &Path) -> Vec<Value> {
 fn an_intact_store_is_shown_and_left_unchanged() {
     let dir = stopped(|config| config);
     let dir = dir.path();
-    // Opening RocksDB for writing would delete this.
+    // Opening RocksDB for writing would delete this file.
     fs::write(dir.join("kv/000999.sst"), "orphan").unwrap();
     assert_eq!(problems(dir), [""; 0]);
     let store = json(dir, "store inspect");
@@ -126,7 +126,7 @@ fn a_torn_tail_is_not_a_problem_and_is_not_erased() {
 #[test]
 fn each_host_file_is_verified() {
     let dir = stopped(|config| config);
-    // The first corrupt one is reported, and they are checked in the opposite order.
+    // The first corrupt file is reported, and the files are checked in the reverse order of this list.
     for name in ["hosts", "openings", "peers"] {
         fs::write(dir.path().join(name), "garbage").unwrap();
         assert_has(problems(dir.path())[0]["error"].as_str().unwrap(), &format!("/{name}"));

@@ -48,7 +48,7 @@ impl Terminal {
         // SAFETY: all calls are async-signal-safe. The last two make this the child's controlling terminal.
         unsafe {
             command.pre_exec(|| {
-                // A background job and `nohup` ignore these, and a child would inherit that.
+                // A background job and `nohup` ignore these signals, and a child would inherit that setting.
                 for signal in [libc::SIGINT, libc::SIGQUIT, libc::SIGHUP] {
                     libc::signal(signal, libc::SIG_DFL);
                 }

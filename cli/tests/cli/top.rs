@@ -12,7 +12,7 @@ fn top(dir: &Path, interval: &str) -> Terminal {
     Terminal::run(&["top", "--data-dir", dir.to_str().unwrap(), "--interval", interval], 28, 110)
 }
 
-/// Proposes and reads until the result is dropped. Each group gets half as many proposals as the one before it.
+/// Proposes and reads until the result is dropped. Each group gets half as many proposals as the previous group.
 fn load(host: &NodeHost, groups: &[u64]) -> Arc<()> {
     let groups: Vec<Group<Sum>> = groups.iter().map(|group| host.group(GroupId(*group)).unwrap()).collect();
     let running = Arc::new(());

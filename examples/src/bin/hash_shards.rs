@@ -67,7 +67,7 @@ impl DiskMachine for Counters {
         Ok(File::open(self.0.with_file_name(""))?.sync_all()?)
     }
 
-    /// With this, the group remembers outputs, so that a client's retry is not applied twice.
+    /// With this codec, the group remembers outputs, so that a client's retry is not applied twice.
     fn session_results() -> Option<OutputCodec<u64>> {
         Some(OutputCodec::new())
     }
@@ -148,7 +148,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     };
     println!("exported shard {}, in which key 42 is {}", shard_of(42), count(42)?);
 
-    // The controller gives a new host its share by itself. This call waits for that.
+    // The controller gives a new host its share by itself. This call waits until the new host has its share.
     hosts.push(open(dir.path(), 4, &hosts)?);
     cluster.rebalance(&RebalanceOptions::default(), |_| ControlFlow::Continue(())).wait()?;
     println!("host 4 has {} replicas", hosts[3].replicas().len());

@@ -63,7 +63,7 @@ impl DiskMachine for Counter {
         Ok(store(&self.dir, [applied, total].map(u64::to_le_bytes))?)
     }
 
-    /// Until this makes the rename durable, Longboat keeps the commands in its log.
+    /// Until `sync` makes the rename durable, Longboat keeps the commands in its log.
     fn sync(&mut self) -> Result<(), MachineError> {
         Ok(File::open(&self.dir)?.sync_all()?)
     }

@@ -66,7 +66,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut client = RetryingClient::<Counter>::without_session(hosts.clone(), GroupId(1));
     println!("without TLS: the counter is {}", client.execute(&1, TIMEOUT)?);
 
-    // Every host takes a step before any host takes the next one.
+    // Every host takes a step before any host takes the next step.
     for mode in [TlsMode::Accept, TlsMode::Dial, TlsMode::Require] {
         for host in &hosts {
             host.set_tls(Some(TlsOptions::in_dir(&certificates, host.info().host).with_mode(mode)))?;

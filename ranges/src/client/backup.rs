@@ -181,7 +181,8 @@ fn find_parts(dir: &BackupDir, manifest: &BackupManifest, space: &str, span: &Sp
     parts.sort_by(|one, other| one.span.start().cmp(other.span.start()));
     let covered = check_coverage(span, &parts);
     match unreadable {
-        // Otherwise the backup has shown that no two exports share a key, so this one is not needed.
+        // If the span is covered and the backup has shown that no two exports share a key, the unreadable export is not
+        // needed.
         Some(error) if covered.is_err() || !manifest.ownership_faults.is_empty() => Err(error),
         _ => covered.map(|()| parts),
     }

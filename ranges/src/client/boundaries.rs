@@ -1,7 +1,7 @@
 //! Lists the ranges of a key space, and splits and merges them on request.
 //!
-//! Invariant: once a call has succeeded, none of its attempts has an effect any more. A boundary is fixed and released
-//! in a session. A split names the generation of its range, and a merge the group that it ends.
+//! Invariant: once a call has succeeded, none of its attempts can still take effect. A boundary is fixed and released
+//! in a session. A split names the generation of its range, and a merge names the group that it removes.
 
 use super::Ranges;
 use super::call::{Access, Call};

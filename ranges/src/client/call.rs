@@ -26,8 +26,8 @@ pub(crate) enum Access {
 }
 
 impl<T: Send + 'static> Call<T> {
-    /// Runs `task` on the step worker of `group`, or else on the poller. It is a function, because a future that is
-    /// passed in would take its space twice.
+    /// Runs `task` on the step worker of `group`, or else on the poller. `task` is a function, because a future passed
+    /// as an argument would be stored twice.
     pub(crate) fn spawn<F: Future<Output = Result<T>> + Send>(
         rpc: &Requester,
         group: Option<GroupId>,
@@ -60,7 +60,7 @@ impl<T: Send + 'static> Future for Call<T> {
     }
 }
 
-/// A closing host drops its tasks at any step. So does a panic, as in the closure of
+/// A closing host drops its tasks at any step. A panic also drops its task, such as a panic in the closure of
 /// [`Ranges::write_across`](crate::Ranges::write_across).
 fn flatten<T>(result: Result<Result<T>, RequestError>, access: Access) -> Result<T> {
     let dropped = || {

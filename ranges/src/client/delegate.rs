@@ -17,17 +17,18 @@ const CONDITIONS_LEVEL: u32 = 5;
 /// How long a client waits for a host that reaches the catalog, before it takes any host.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A call of [`Ranges`](super::Ranges), or a step of a call. It is sent, so new variants go just before `FillGaps`.
+/// A call of [`Ranges`](super::Ranges), or a step of a call. Tasks are sent over the network, so new variants go just
+/// before `FillGaps`.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Task {
     Create(Vec<HostId>),
-    /// This and the next three tasks have no condition. They are for clients and clusters of release 0.1.4.
+    /// This task and the next three tasks have no condition. They are for clients and clusters of release 0.1.4.
     SplitAt(Vec<u8>),
     ReleaseBoundary(Vec<u8>),
     MergeAt(Vec<u8>),
     /// Makes a boundary that is not fixed.
     Divide(Vec<u8>),
-    /// Fails with [`ErrorKind::UnknownKeySpace`] if the catalog says so.
+    /// Fails with [`ErrorKind::UnknownKeySpace`] if the catalog has no such key space.
     CheckExists,
     /// Succeeds if the host can read the catalog. Release 0.1.4 abandons the request.
     Probe,
@@ -42,8 +43,8 @@ pub(crate) enum Task {
         key: Vec<u8>,
         source: GroupId,
     },
-    /// Only for a host's own handles. It has no encoding, so no external client can request it. It must stay last,
-    /// because serde counts a skipped variant when it encodes, but not when it decodes.
+    /// Only for a host's own handles. This variant has no encoding, so no external client can request it. The variant
+    /// must stay last, because serde counts a skipped variant when it encodes, but not when it decodes.
     #[serde(skip)]
     #[cfg_attr(not(feature = "host"), expect(dead_code, reason = "only a driver reads the list"))]
     FillGaps(Vec<HostId>),
@@ -122,8 +123,9 @@ pub(super) async fn delegate_once(router: &Router, task: Task, deadline: &Deadli
         .unwrap_or_else(|| Error::new(ErrorKind::Failed, format!("no host has the key space {space:?}; {remedy}"))))
 }
 
-/// The first host to show that it reaches the catalog. A host that is cut off from its peers still answers its clients,
-/// and would hold a task until the deadline. If no host shows it, returns all hosts, each time with another host first.
+/// Returns the first host to show that it reaches the catalog. A host that is cut off from its peers still answers its
+/// clients, and would hold a task until the deadline. If no host reaches the catalog, returns all hosts, with a
+/// different host first in each call.
 async fn candidates(router: &Router, timeout: Duration) -> Vec<HostId> {
     let rpc = &router.rpc;
     let mut replies = rpc.call_all(rpc.hosts(), &Request::new(router, Task::Probe), timeout);

@@ -1,4 +1,5 @@
-//! `Home`: the process in which a handle runs. An external client's home is here, and a host's is in `host`.
+//! `Home`: the process in which a handle runs. This file implements `Home` for an external client, and the module
+//! `host` implements it for a host.
 
 use super::delegate::{Task, delegate, delegate_once};
 use super::route::{Deadline, Router, Routes};

@@ -1,7 +1,7 @@
 //! `Ranges`: the handle to a key space, and its writes and reads.
 //!
-//! This layer runs on a host and in an external client alike. It knows a range only by its messages, and leaves all
-//! work that needs the catalog to its [`Home`]. It must not know `host`.
+//! This layer runs on a host and in an external client alike. The layer knows a range only by its messages, and leaves
+//! all work that needs the catalog to its [`Home`]. The layer must not depend on the module `host`.
 
 mod backup;
 mod batch;
@@ -107,7 +107,7 @@ impl<M: RangeMachine> Ranges<M> {
         let router = Arc::new(Router::new(home, name, factory));
         // A group that takes no command may have given its keys away.
         client.limit_unapplied_retries(ATTEMPT_TIMEOUT);
-        // A declaration costs each request a lock.
+        // Declaring a version makes each request take a lock.
         if M::VERSION > 1 {
             client.declare_version(&router.factory, M::VERSION, Entry::<M>::version);
         }
@@ -223,7 +223,7 @@ impl<M: RangeMachine> Ranges<M> {
         decode_output(&output).map_err(|error| error.after_effects(true))
     }
 
-    /// Returns the group that has applied it, and the encoded result.
+    /// Returns the group that has applied the command, and the encoded result.
     async fn propose(
         &self,
         target: &Target,
@@ -250,7 +250,7 @@ impl<M: RangeMachine> Ranges<M> {
     }
 
     /// Finds out, for later attempts, whether the group's host is below its disk reserve. Deletions that have queued
-    /// behind other writes can then go their own way.
+    /// behind other writes can then be sent separately.
     fn check_space(&self, group: GroupId) {
         if let Some(noted_at) = self.router.lack_of_space_noted_at() {
             return self.router.reroute_queued(group, noted_at);

@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 /// The most ranges in an answer.
 const HINTS_MAX: usize = 64;
-/// The ranges in an answer that start at or before a key. The nearest may be the source of a merge that has taken
-/// place.
+/// The most ranges in an answer that start at or before a key. The nearest range may be the source of a merge that has
+/// taken place.
 const PRECEDING_MAX: usize = 4;
-/// The most stopped ranges that an answer skips, in each direction. Any number of retired ones may lie inside the
-/// owner.
+/// The most stopped ranges that an answer skips, in each direction. Any number of retired ranges may lie inside the
+/// span of the key's owner.
 const EXAMINED_MAX: usize = 4_096;
 
 /// Answers for all key spaces in `storage`. The node outlives its host, so it must not keep the store open.

@@ -1,6 +1,6 @@
 //! What only a host has: the replicas and their store, and the drivers that create, split and merge ranges.
 //!
-//! This layer is behind the feature `host`. It uses `client` for its own requests to ranges.
+//! This layer is behind the feature `host`. The layer uses `client` for its own requests to ranges.
 
 mod changes;
 mod creation;

@@ -29,7 +29,8 @@ impl RangeStore {
     pub fn open(mut self, mut file: ConfigFile) -> Result<NodeHost, OpenError> {
         let default = GroupConfig::default();
         if file.group != default {
-            // The store compacts logs by their size, so these two settings keep its values unless the file has others.
+            // The store compacts logs by their size, so these two settings keep the store's values unless the file sets
+            // different values.
             let chosen = |get: fn(&GroupConfig) -> u64, own: &GroupConfig| match get(&file.group) {
                 value if value == get(&default) => get(own),
                 value => value,

@@ -1,4 +1,4 @@
-//! `RangeStore`: the settings of a host's ranges, and what they add to its opening.
+//! `RangeStore`: the settings of a host's ranges, and the steps that the ranges add when the host opens.
 
 use super::changes::{self, Recorders};
 use super::creation::{self, Create, Wanted};
@@ -44,7 +44,7 @@ const LIMIT_BYTES_MIN: u64 = 1 << 10;
 const MERGE_DELAYS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(24 * 3600);
 /// The most log entries that a restart replays to rebuild a range's sessions.
 const SNAPSHOT_ENTRIES: u64 = 10_000;
-/// Logs are compacted by bytes. This bounds one whose replica restarts before it has counted enough.
+/// Logs are compacted by bytes. This limit bounds a log whose replica restarts before it has counted enough bytes.
 const LOG_ENTRIES_MAX: u64 = 100_000;
 
 /// How long an attempt to create a key space may take.
@@ -78,7 +78,7 @@ type Slot = Arc<OnceLock<Arc<Space>>>;
 #[must_use = "call `open`, or pass it to `NodeHostBuilder::extension`"]
 pub struct RangeStore {
     spaces: Vec<Registered>,
-    /// By the name of a key space, which the host's options may add later.
+    /// The extra settings, by key space name. The host's options may add the key space itself later.
     extras: BTreeMap<String, Extras>,
     location: Location,
     tuning: Tuning,
@@ -91,7 +91,7 @@ pub struct RangeStore {
 enum Location {
     DataDirectory,
     Directory(PathBuf),
-    /// Another store than RocksDB.
+    /// A store other than RocksDB.
     Custom(Arc<dyn Fn() -> io::Result<Arc<dyn Store>> + Send + Sync>),
 }
 
@@ -203,7 +203,7 @@ impl RangeStore {
         self
     }
 
-    /// Replaces the second in which loads are measured, so that a test need not wait.
+    /// Replaces the one-second interval in which loads are measured, so that a test need not wait.
     #[doc(hidden)]
     pub fn load_tick(mut self, tick: Duration) -> Self {
         self.load.tick = tick;
@@ -317,7 +317,7 @@ impl RangeStore {
             .validate()
     }
 
-    /// Fails if the host has replicas of a key space that this store lacks. They would stay stopped.
+    /// Fails if the host has replicas of a key space that this store lacks. Those replicas would stay stopped.
     fn check_has_stored_spaces(&self, node: &Node) -> StartResult {
         let Some(file) = node.host().factories.catalog() else { return Ok(()) };
         for factory in file.groups().into_iter().filter_map(|group| Some(file.replica(group)?.machine)) {
@@ -343,7 +343,7 @@ impl RangeStore {
         Ok(())
     }
 
-    /// The key spaces, as far as their creation needs them.
+    /// The key spaces, with only the details that are needed to create them.
     pub(super) fn wanted(&self) -> impl Iterator<Item = Wanted> {
         self.spaces.iter().map(|it| Wanted {
             name: it.name.clone(),
@@ -399,7 +399,7 @@ impl Extension for RangeStore {
 }
 
 impl RangeStore {
-    /// Replaces the settings that the host's options have.
+    /// Overrides each setting that the host's options specify.
     fn with_options(mut self, options: RangeOptions) -> Self {
         for name in &options.plain_key_spaces {
             if self.spaces.iter().all(|space| space.name != *name) {

@@ -1,4 +1,4 @@
-//! Decides when a host compacts the deleted rows of its store. [`Garbage`] knows where they are.
+//! Decides when a host compacts the deleted rows of its store. [`Garbage`] knows where those rows are.
 
 use crate::client::route::lacks_space;
 use crate::host::store::{Garbage, Storage};
@@ -6,10 +6,10 @@ use longboat_cluster::Node;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Deletions are collected until there has been none for this long. One compaction then serves a whole series of them,
-/// and does not compete with merges or moves for the disk.
+/// Deletions are collected until there has been no deletion for this long. One compaction then serves a whole series of
+/// deletions, and does not compete with merges or moves for the disk.
 const QUIET: Duration = Duration::from_secs(10);
-/// The longest that they are collected.
+/// The longest time for which deletions are collected.
 const DELAY_MAX: Duration = Duration::from_secs(30);
 /// The interval at which the garbage and the disk are checked.
 const POLL: Duration = Duration::from_secs(1);
@@ -48,7 +48,8 @@ async fn reclaim(node: Arc<Node>, storage: Arc<Storage>) -> Option<()> {
     }
 }
 
-/// Interrupts a compaction if its task is dropped. That happens when the host closes, which must not wait for it.
+/// Interrupts a compaction if its task is dropped. The task is dropped when the host closes, and closing must not wait
+/// for the compaction.
 struct RunningCompaction<'a>(Option<&'a Storage>);
 
 impl RunningCompaction<'_> {

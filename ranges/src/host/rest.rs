@@ -1,6 +1,6 @@
-//! Takes a snapshot of each replica that has come to rest. A restart replays the log after the last snapshot to rebuild
-//! the sessions, and an idle range would otherwise never get another. A snapshot also holds the backlog of the range's
-//! watches, whose space only the next one frees.
+//! Takes a snapshot of each replica that has become idle. A restart replays the log after the last snapshot to rebuild
+//! the sessions, and an idle range would otherwise never get another snapshot. A snapshot also holds the backlog of the
+//! range's watches. Only the next snapshot frees that space.
 
 use crate::host::machine::Space;
 use longboat::{GroupId, Index};
@@ -15,8 +15,8 @@ const REST: Duration = Duration::from_secs(5);
 pub(crate) const ENTRIES_MIN: u64 = 256;
 /// A smaller backlog is not worth a snapshot.
 const BACKLOG_BYTES_MIN: u64 = 512 << 10;
-/// The most snapshots that are requested after one pause, so that those of clients and followers do not queue behind
-/// them.
+/// The most snapshots that are requested after one pause, so that the snapshots for clients and followers do not wait
+/// in a long queue.
 const SNAPSHOTS_MAX: usize = 256;
 
 /// Runs until the host closes. It has no timer while all replicas are at rest and have no large backlog.

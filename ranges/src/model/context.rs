@@ -17,7 +17,7 @@ pub struct Position {
     pub index: u64,
 }
 
-/// The replica that runs a request. [`Rows`](crate::Rows) documents the methods.
+/// The replica that runs a request. [`Rows`](crate::Rows) documents the methods of this trait.
 pub(crate) trait Context {
     fn is_query(&self) -> bool;
 

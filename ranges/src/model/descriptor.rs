@@ -1,4 +1,4 @@
-//! What a range knows about itself. It is replicated state, which only its group's log and a new epoch change.
+//! What a range knows about itself. The descriptor is replicated state. Only the group's log or a new epoch changes it.
 //!
 //! Invariants: every change raises the version. A range's first key never changes.
 
@@ -10,8 +10,8 @@ use std::time::Duration;
 pub(crate) const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
 /// Precedes every epoch.
 const NO_EPOCH: GroupEpoch = GroupEpoch(0);
-/// A range that passes a check gets a higher tenure (see `Standing::tenure`) than this value. Merges alone would take
-/// billions to reach it.
+/// A range that passes a check gets a higher tenure (see `Standing::tenure`) than this value. Without a check, billions
+/// of merges would be needed to reach this value.
 pub(crate) const CHECKED_TENURE: u64 = 1 << 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,19 +36,19 @@ pub(crate) struct Standing {
     pub(crate) tenure: u64,
     /// The first key and the tenure of the span that a Commit has added, until the Commit is known to be final.
     pub(crate) annex: Option<(Vec<u8>, u64)>,
-    /// The parent's epoch at their split. It is [`NO_EPOCH`] after a revival, since that split leads no watch here any
-    /// more.
+    /// The parent's epoch at their split. The value is [`NO_EPOCH`] after a revival, since watches no longer reach this
+    /// range through that split.
     parent_epoch: GroupEpoch,
-    /// The child of its latest split, which no other host may know of yet.
+    /// The child of the range's latest split. Other hosts may not know of this child yet.
     pub(crate) last_child: Option<GroupId>,
 }
 
-/// Which requests a range accepts. It is stored, so new variants go at the end.
+/// Which requests a range accepts. The state is stored, so new variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum State {
     /// Only in this state does a range split, change its boundary or enter a merge.
     Serving,
-    /// The target of a merge, before and after its decision. It serves.
+    /// The target of a merge, before and after its decision. The target keeps serving.
     Reserved(Box<Merge>),
     Committed(Box<Merge>),
     Aborted(Box<Merge>),
@@ -80,7 +80,7 @@ pub(crate) struct Merge {
     pub(crate) source_version: Version,
     pub(crate) source_span: Span,
     pub(crate) source_tenure: u64,
-    /// How long its driver may take for each step.
+    /// How long the merge's driver may take for each step.
     pub(crate) timeout: Duration,
 }
 
@@ -107,7 +107,7 @@ impl State {
         }
     }
 
-    /// Whether the range serves its keys, or may come to without announcing it.
+    /// Whether the range serves its keys, or may begin to serve them without an announcement.
     pub(crate) fn claims(&self) -> bool {
         self.published() != RangeState::Retired
     }
@@ -126,7 +126,8 @@ impl Descriptor {
     pub(crate) const FIRST: Self =
         Self { span: Span::ALL, generation: 1, standing: Standing::FIRST, is_fixed: true, parent: None };
 
-    /// An empty range for the gap at `start`. With the lowest tenure, it yields at the next range in its check.
+    /// An empty range for the gap at `start`. The range has the lowest tenure, so its check makes it give up the keys
+    /// from the next range on.
     pub(crate) fn for_gap(start: Vec<u8>) -> Self {
         let standing = Standing { state: State::Checking, ..Standing::FIRST };
         Self { span: Span::new(start, None), standing, ..Self::FIRST }
@@ -174,7 +175,7 @@ impl Descriptor {
         RangeDescriptor::new(space, start, end, self.generation).with_state(self.state().published())
     }
 
-    /// The two halves after the entry of `group` at `index` has split it at `key`.
+    /// The two halves after the entry of `group` at `index` has split the range at `key`.
     pub(crate) fn split(&self, key: &[u8], (group, index): (GroupId, Index), child: GroupId) -> (Self, Self) {
         let (generation, Standing { epoch, tenure, .. }) = (self.generation + 1, &self.standing);
         let kept = Standing { last_child: Some(child), ..self.standing.clone() };

@@ -20,7 +20,7 @@ pub struct Error {
 }
 
 /// The kind of an [`Error`].
-// Replicas store it, so new variants go at the end.
+// Replicas store the kind, so new variants go at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -74,7 +74,8 @@ impl Error {
         Self::new(kind, format_args!("group {}: {}", error.group, error.detail)).after_effects(error.may_have_applied)
     }
 
-    /// Errors that another attempt may not have become [`ErrorKind::Timeout`], here and below.
+    /// This conversion and the following conversions turn an error into [`ErrorKind::Timeout`] if another attempt may
+    /// succeed.
     pub(crate) fn of_cluster(error: ClusterError) -> Self {
         let kind = match error {
             ClusterError::Placement(error) => return Self::of_placement(error),

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct Kv;
 
 /// A write of [`Kv`]. A [watch](crate::Ranges::watch) yields only the writes that changed something.
-// Logs keep it, so new variants go at the end.
+// Logs keep these commands, so new variants go at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum KvCommand {

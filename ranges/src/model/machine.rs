@@ -91,7 +91,7 @@ pub trait RangeMachine: 'static {
     }
 }
 
-/// Describes why no range may start at `key`, if so.
+/// Describes why no range may start at `key`, or succeeds if a range may start there.
 pub(crate) fn check_boundary<M: RangeMachine>(key: &[u8]) -> Result<(), String> {
     // A boundary may be one byte longer than a key, because the span of the longest key ends at such a boundary.
     if key.len() > KEY_BYTES_MAX + 1 {

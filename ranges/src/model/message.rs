@@ -54,19 +54,20 @@ pub(crate) struct Entry<M: RangeMachine> {
 }
 
 impl<M: RangeMachine> Entry<M> {
-    /// Fails unless the encoding decodes: in the log it would stop every replica. The entry has the decoded operation.
+    /// Fails unless the encoding can be decoded, because an undecodable log entry would stop every replica. The entry
+    /// holds the decoded operation.
     pub(crate) fn new(operation: &Operation<M::Command>) -> Result<Self> {
         let bytes = Bytes::from(try_encode(operation)?);
         Ok(Self { operation: decode(&bytes)?, bytes })
     }
 
-    /// The version of the machine that it needs.
+    /// The version of the machine that the entry needs.
     pub(crate) fn version(&self) -> u32 {
         self.operation.commands().iter().map(M::command_version).max().unwrap_or(1)
     }
 }
 
-/// What a call keeps of its entry. It is small, because another thread frees it.
+/// What a call keeps of its entry. A proposal is small, because another thread frees it.
 pub(crate) enum Proposal<M: RangeMachine> {
     /// The encoded entry.
     Ordinary(Bytes),
@@ -142,7 +143,7 @@ pub(crate) enum Query {
     Redundancy,
     /// Asks whether the replica's host is below its disk reserve.
     LacksSpace,
-    /// Encoded queries of the application, of which the range answers the first ones with [`ItemResult`]s.
+    /// Encoded queries of the application. The range answers a prefix of the list with [`ItemResult`]s.
     LookupMany(Vec<Blob>),
 }
 
@@ -156,10 +157,10 @@ pub(crate) struct Weight {
     pub(crate) payload_bytes_max: usize,
 }
 
-/// How many members a group has. One that is to replace another does not count yet.
+/// How many members a group has. A member that will replace another member does not count yet.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Redundancy {
-    /// Without the witnesses.
+    /// The number of voters, not counting witnesses.
     voters: usize,
     witnesses: usize,
     non_voting: usize,
@@ -173,7 +174,7 @@ impl Redundancy {
         Self { voters: members.voters.len() - witnesses, witnesses, non_voting }
     }
 
-    /// Whether it has at least as many votes and copies as `other`. A voter can stand in for any member.
+    /// Whether this group has at least as many votes and copies as `other`. A voter can stand in for any member.
     pub(crate) fn covers(self, other: Self) -> bool {
         self.voters >= other.voters
             && self.voters + self.witnesses >= other.voters + other.witnesses
@@ -204,7 +205,7 @@ pub(crate) enum Reply {
     /// The range does not have the request's whole span. A group that has no keys has no descriptor.
     NotOwner(Option<Box<Descriptor>>),
     Refused(ErrorKind, String),
-    /// The range takes no such request in its present state. It may later, or another range may.
+    /// The range takes no such request in its present state. This range or another range may take the request later.
     Paused,
 }
 
@@ -228,7 +229,7 @@ impl Reply {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Target {
     Key(Key),
-    /// The keys just before this one, or the last ones of all.
+    /// The keys just before this key. `None` stands for the last keys of the key space.
     Before(Option<Vec<u8>>),
 }
 

@@ -10,7 +10,7 @@ use std::ops::Range;
 const NAME_BYTES_MAX: usize = 48;
 /// The longest names of a key space and its machine together.
 const NAMES_BYTES_MAX: usize = 56;
-/// The IDs of first groups: above those that the catalog allocates, and exact as JSON numbers.
+/// The IDs of first groups: above the IDs that the catalog allocates, and exact as JSON numbers.
 const FIRST_GROUPS: Range<u64> = 1_000_000_000_000_000..2_000_000_000_000_000;
 
 /// Returns the constraint that the name of a key space or a watch violates.
@@ -32,19 +32,19 @@ pub(crate) fn check_names(space: &str, factory: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The name of a key space's factory, and the one under which its groups are served. It includes the machine's, so the
-/// engine lets no other machine run a replica or send it a request.
+/// The name of a key space's factory. The key space's groups are also served under this name. The name includes the
+/// machine's name, so the engine lets no other machine run a replica or send it a request.
 pub(crate) fn factory_name<M: RangeMachine>(space: &str) -> String {
     let separator = if M::NAME.is_empty() { "" } else { ":" };
     format!("{}{space}{separator}{}", KeySpace::FACTORY_PREFIX, M::NAME)
 }
 
-/// Whether `factory` is that of the key space, with any machine.
+/// Whether `factory` is the factory of the key space, with any machine.
 pub(crate) fn is_of_space(factory: &str, space: &str) -> bool {
     KeySpace::name_in(factory) == Some(space)
 }
 
-/// All releases must agree on this.
+/// The ID of a key space's first group. All releases must compute the same ID.
 pub(crate) fn first_group(space: &str) -> GroupId {
     let hash = SipHasher13::new().hash(space.as_bytes());
     GroupId(FIRST_GROUPS.start + hash % (FIRST_GROUPS.end - FIRST_GROUPS.start))

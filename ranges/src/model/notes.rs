@@ -16,7 +16,7 @@ impl<T: Ord> Notes<T> {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Waits until there are some.
+    /// Waits until the set is not empty.
     pub(crate) async fn wait(&self) {
         std::future::poll_fn(|cx| {
             let (items, waker) = &mut *self.0.lock();
@@ -26,7 +26,7 @@ impl<T: Ord> Notes<T> {
         .await;
     }
 
-    /// Waits until there are some, and takes them.
+    /// Waits until the set is not empty, and takes its items.
     pub(crate) async fn take(&self) -> BTreeSet<T> {
         self.wait().await;
         self.take_now()
@@ -36,7 +36,7 @@ impl<T: Ord> Notes<T> {
         std::mem::take(&mut self.0.lock().0)
     }
 
-    /// Takes the item that follows `last`, or else the first one.
+    /// Takes the item that follows `last`, or else the first item.
     pub(crate) fn poll_after(&self, cx: &mut Context<'_>, last: T) -> Poll<T>
     where
         T: Copy,

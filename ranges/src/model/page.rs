@@ -13,11 +13,11 @@ const RESERVED_BYTES_MAX: usize = 128 << 10;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Page {
     pub(crate) rows: Vec<(Blob, Blob)>,
-    /// What is left of the span, in this range and in others.
+    /// What is left of the span, in this range and in other ranges.
     pub(crate) rest: Option<Span>,
 }
 
-/// Encodes a [`Page`] from borrowed rows, so that each is copied once.
+/// Encodes a [`Page`] from borrowed rows, so that each row is copied once.
 pub(crate) struct PageWriter {
     /// The encoded page. It begins with `rows_max` as the row count, which `finish` replaces with the actual count.
     encoded: Vec<u8>,
@@ -33,7 +33,7 @@ impl PageWriter {
     /// Breaks once the page is full.
     pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) -> ControlFlow<()> {
         if self.rows == 0 {
-            // With a margin for the lengths, and for the rest of the span.
+            // The estimate has a margin for the lengths, and for the rest of the span.
             let row_bytes = key.len() + value.len() + 8;
             self.encoded.reserve(row_bytes.saturating_mul(self.rows_max).min(RESERVED_BYTES_MAX) + 2 * key.len());
         }

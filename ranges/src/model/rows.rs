@@ -1,7 +1,7 @@
 //! `Rows`: what a command or query sees of its range.
 //!
-//! Invariants: a request reaches no key outside its span. The first fault decides its outcome, even if the machine
-//! ignores the error. Writes stay in memory until the command has succeeded.
+//! Invariants: a request reaches no key outside its span. The first fault decides the request's outcome, even if the
+//! machine ignores the error. Writes stay in memory until the command has succeeded.
 
 use crate::model::context::{Context, Position};
 use crate::model::error::{Error, ErrorKind};
@@ -19,9 +19,10 @@ pub const KEY_BYTES_MAX: usize = 8 << 10;
 pub const VALUE_BYTES_MAX: usize = 4 << 20;
 /// The most bytes that one command writes.
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
-/// What a write counts besides its key and value.
+/// The bytes that a write counts for, in addition to its key and value.
 const WRITE_BYTES: usize = 32;
-/// The rows of a span with at most this many count as writes. That decides outcomes, so it must never change.
+/// If a deleted span has at most this many rows, the rows count as writes. This limit decides the outcome of commands,
+/// so it must never change.
 const COUNTED_DELETIONS_MAX: usize = 64;
 /// A span is deleted row by row up to this many rows, and up to this size of all such rows in a command. A span
 /// deletion waits for a sync, slows down later reads, and causes early flushes.
@@ -74,9 +75,9 @@ pub struct Rows<'a> {
 }
 
 enum Fault {
-    /// Every replica has it.
+    /// A fault of the request, which occurs on every replica.
     Request(Error),
-    /// Only this replica has it.
+    /// A fault of the store, which occurs only on this replica.
     Store(io::Error),
 }
 
@@ -189,13 +190,14 @@ impl<'a> Rows<'a> {
     /// The replica's *mark*: an upper bound of the positions that the commands before this query have passed to
     /// [`raise_mark`](Self::raise_mark). The bound holds for positions up to a command's own position.
     ///
-    /// The mark is only in memory. It starts at the replica's position after a restart, a snapshot or a split, so
-    /// replicas differ in it. A command that reads the mark therefore fails.
+    /// The mark is only in memory. The mark starts at the replica's position after a restart, a snapshot or a split, so
+    /// replicas have different marks. A command that reads the mark therefore fails.
     pub fn mark(&self) -> Result<Position, Abort> {
         self.check_is_query("mark").map(|()| self.context.mark())
     }
 
-    /// The date on the host that answers this query. A command that reads the date fails, because hosts differ in it.
+    /// The date on the host that answers this query. A command that reads the date fails, because hosts have different
+    /// dates.
     pub fn date(&self) -> Result<SystemTime, Abort> {
         self.check_is_query("date").map(|()| self.context.date())
     }
@@ -270,7 +272,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Combines the machine's result with any fault. The outer error is this replica's alone.
+    /// Combines the machine's result with any fault. The outer error occurs only on this replica.
     pub(crate) fn finish<T>(self, result: Result<T, Abort>) -> io::Result<Result<(T, Effects), Error>> {
         let value = match (self.fault.into_inner(), result) {
             (Some(Fault::Store(error)), _) => return Err(error),
@@ -278,7 +280,7 @@ impl<'a> Rows<'a> {
             (None, Err(abort)) => return Ok(Err(Error::new(ErrorKind::Aborted, abort))),
             (None, Ok(value)) => value,
         };
-        // With room for the progress row. A query allocates nothing.
+        // The batch has room for the progress row. A query allocates nothing.
         let mut batch = Batch::with_capacity(if self.written > 0 { self.written + WRITE_BYTES } else { 0 });
         self.deleted.iter().for_each(|span| batch.delete_span(&self.prefix.span(span)));
         self.writes.iter().for_each(|(key, value)| batch.set(&self.prefix.key(key), value.as_deref()));

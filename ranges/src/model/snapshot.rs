@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
 
 pub(crate) const MAGIC: [u8; 8] = *b"LBRANGE1";
-/// In place of a key's length, after the last row.
+/// The marker that follows the last row, in place of a key's length.
 pub(crate) const END: u32 = u32::MAX;
 const HEADER_BYTES_MAX: usize = 1 << 20;
 
@@ -21,7 +21,7 @@ pub(crate) struct Header {
     pub(crate) applied: Index,
 }
 
-/// Reads what precedes the rows, and returns their span. A group that has applied nothing has none.
+/// Reads what precedes the rows, and returns their span. A group that has applied nothing has no span.
 pub(crate) fn read_span(input: &mut dyn Read, space: &str) -> io::Result<Option<Span>> {
     Ok(read_header(input, space)?.map(|header| header.descriptor.span))
 }

@@ -1,7 +1,7 @@
 //! The commands that change a range's state, and their conditions. `testing/sim/src/model/merge.rs` specifies and
 //! checks them.
 //!
-//! Invariant: a step whose condition fails changes nothing, so any of them may be delayed or repeated.
+//! Invariant: a step whose condition fails changes nothing, so any step may be delayed or repeated.
 
 use crate::model::codec::Blob;
 use crate::model::descriptor::{Descriptor, Merge, State, Version};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// must never change.
 pub const MERGE_BYTES_MAX: u64 = 2 << 20;
 
-/// Logs keep it, so new variants go at the end.
+/// Logs keep these steps, so new variants go at the end.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Step {
     Reserve(Merge),
@@ -105,8 +105,8 @@ impl Descriptor {
         })
     }
 
-    /// The generation is as after Commit. So a left neighbour that has had these keys and given them up has a higher
-    /// one.
+    /// The generation becomes the same as after Commit. So a left neighbour that has had these keys and given them up
+    /// has a higher generation.
     fn retire(&mut self, target: Version) -> State {
         self.generation = self.generation.max(target.generation + 1);
         State::Retired

@@ -1,4 +1,4 @@
-//! The rows that one command has written. Most commands write one, which needs no tree.
+//! The rows that one command has written. Most commands write a single row, which needs no tree.
 
 use crate::model::span::Span;
 use crate::model::store::Order;

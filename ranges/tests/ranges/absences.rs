@@ -1,4 +1,4 @@
-//! A replica that was away catches up from the log, as long as that is smaller than its range.
+//! A replica that was away catches up from the log, as long as the log is smaller than its range.
 
 use crate::support::*;
 use longboat::{GroupId, HostId, Index, ReplicaId};

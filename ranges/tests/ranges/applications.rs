@@ -94,7 +94,7 @@ fn an_index_follows_its_table_through_splits_and_merges() {
                 KvCommand::CompareAndSet { key, value, .. } => (key, value),
                 other => panic!("{other:?}"),
             };
-            // A change lacks the old value, so the index has a row that points back.
+            // A change lacks the old value, so the index has a row that maps the key back to that value.
             let back = [b"k/", &key[..]].concat();
             if let Some(old) = index.get(back.clone()).wait().unwrap() {
                 index.delete(old).wait().unwrap();

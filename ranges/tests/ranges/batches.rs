@@ -130,7 +130,7 @@ fn a_range_that_is_down_fails_only_its_own_items() {
     }
     hosts.abort(2);
     let (kv, timeout) = (kv.with_timeout(Duration::from_secs(1)), Some(ErrorKind::Timeout));
-    // The first call has the routes of all ranges, and evicts those that do not answer.
+    // The first call has the routes of all ranges, and evicts the routes of the ranges that do not answer.
     for _ in 0..2 {
         let outcomes = until("the writes to the running ranges", || {
             let outcomes = kv.put_many(["z", "a", "g", "n", "b", "o"].map(|key| (key, "")));

@@ -42,7 +42,7 @@ fn a_backup_restores_from_a_bucket_and_after_a_copy_in_either_direction() {
         s3.upload(local.path(), "copy");
         assert_restores("s3://backups/copy".as_ref(), &rows);
 
-        // The client's own runtime does not mind that of its caller.
+        // The client's own runtime also works inside the caller's runtime.
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         assert!(runtime.block_on(async { read(URL, key(290)..key(590)) }).unwrap() == rows[290..590]);
     });

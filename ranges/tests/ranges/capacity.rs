@@ -10,7 +10,7 @@ use testkit::{Hosts, SlowDisk, wait_for};
 const RANGES: usize = 12;
 const ROWS_PER_RANGE: usize = 20;
 const ROW_BYTES: usize = 50_000;
-/// A range has a little more than this.
+/// A range has slightly more than this many bytes.
 const RANGE_BYTES: u64 = (ROWS_PER_RANGE * ROW_BYTES) as u64;
 const RESERVE_BYTES: u64 = 4 << 20;
 
@@ -58,7 +58,7 @@ fn a_host_with_a_small_disk_gets_what_fits() {
     let (hosts, disk) = start_with_small_disk();
     for (spare_bytes, replicas) in [(0, 0), (RANGE_BYTES * 4, 3), (RANGE_BYTES * 100, RANGES * 3 / 4)] {
         set_free_bytes(&hosts, &disk, 2 * RESERVE_BYTES + spare_bytes);
-        // A host that is briefly degraded gets none.
+        // A host that is briefly degraded gets no replicas.
         wait_for(&format!("{replicas} replicas in the plan"), || planned_replicas(&hosts) == replicas);
     }
 }

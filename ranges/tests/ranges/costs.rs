@@ -1,4 +1,4 @@
-//! The cost of a request follows neither the number of ranges nor that of handles.
+//! The cost of a request depends neither on the number of ranges nor on the number of handles.
 
 use crate::support::*;
 use longboat_ranges::Kv;

@@ -1,4 +1,4 @@
-//! The deletion of a range takes no keys with it that its caller has not seen.
+//! Deleting a range removes only keys that the caller has seen in that range.
 
 use crate::merge_remedies::await_catalog_voters;
 use crate::support::*;
@@ -48,7 +48,7 @@ fn get_all(kv: &Ranges<Kv>) -> [String; 3] {
     KEYS.map(|key| String::from_utf8(kv.get(key).wait().unwrap().unwrap()).unwrap())
 }
 
-/// A host with a range up to "m" and one from there on, and their backup.
+/// A host with a range up to "m" and a range from "m" on, and a backup of both ranges.
 fn two_ranges() -> (Hosts, Ranges<Kv>, [GroupId; 2], TempDir) {
     let (hosts, backup) = (start(1, |_| manual_store(NEVER)), temp_dir());
     let kv = create::<Kv>(&hosts, "kv", 1);

@@ -21,7 +21,7 @@ fn stored_bytes(data_dir: &Path) -> u64 {
     file_sizes(data_dir, &["sst", "log"]).iter().sum()
 }
 
-/// Has `delete` remove the first 90 % of 3,000 rows, and waits until the disk and the listed size show that.
+/// Has `delete` remove the first 90 % of 3,000 rows, and waits until the disk and the listed size show the deletion.
 fn assert_space_returns(delete: impl FnOnce(&Ranges<Kv>, usize)) {
     const ROWS: usize = 3_000;
     const LIVE_BYTES: u64 = ROWS as u64 / 10 * 10_000;
@@ -115,7 +115,7 @@ impl Drop for Volume {
     }
 }
 
-/// `LONGBOAT_VOLUME_MIB=1280` runs it with the default settings, which are otherwise scaled to a quarter.
+/// `LONGBOAT_VOLUME_MIB=1280` runs this test with the default settings, which are otherwise scaled to a quarter.
 #[test]
 fn a_volume_that_scattered_keys_have_filled_takes_writes_again_once_half_are_deleted() {
     let volume_bytes = variable("LONGBOAT_VOLUME_MIB").unwrap_or(320) << 20;
@@ -229,7 +229,7 @@ fn stored_replies_count_towards_the_size_of_the_log() {
     let (hosts, stores) = start_in_memory(1, store().space::<Verbose>("verbose").log_bytes(LOG_BYTES as u64));
     let ranges = create::<Verbose>(&hosts, "verbose", 1);
     (0..500).for_each(|_| drop(ranges.write(()).wait().unwrap()));
-    // A snapshot may be late. Commands alone would fill half of the log only after 8,000.
+    // A snapshot may be late. Commands alone would fill half of the log only after 8,000 commands.
     let is_small = (0..2_000).any(|_| ranges.write(()).wait().is_ok() && stores[1].bytes() < LOG_BYTES * 3 / 2);
     assert!(is_small, "{} bytes", stores[1].bytes());
 }

@@ -1,4 +1,4 @@
-//! Key spaces from a process that is no host.
+//! Key spaces from a process that is not a host.
 
 use crate::support::*;
 use longboat::{Connection, HostId};

@@ -65,7 +65,7 @@ fn a_retired_range_does_not_serve_old_rows_once_the_owner_of_its_keys_is_deleted
         let unrelated = OnlineRestoreOptions::default().groups([range_of(&kv, "x").group]);
         ["p", "x"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
 
-        // One range's check decides on all.
+        // A single range's check decides the state of all ranges.
         let _ = hosts[1].cluster().restore(dir.path(), unrelated).wait().unwrap();
         kv.get("x").wait().unwrap();
         assert_eq!(kv.with_timeout(BRIEF).get("p").wait().unwrap_err().kind, ErrorKind::Timeout);

@@ -7,7 +7,7 @@ use longboat_ranges::{Kv, Ranges};
 use std::time::Duration;
 use testkit::{TIMEOUT, until, wait_for};
 
-/// Waits until every range is known to have at most `bytes_max`, and returns their number.
+/// Waits until every range is known to have at most `bytes_max`, and returns the number of ranges.
 fn settled(kv: &Ranges<Kv>, bytes_max: u64) -> usize {
     until("small ranges", || {
         let ranges = kv.list(..).wait().unwrap();

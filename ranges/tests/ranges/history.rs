@@ -20,13 +20,14 @@ impl History {
         self.positions.get(key).and_then(|list| list.keys().next_back()).map_or(0, |last| last + 1)
     }
 
-    /// Records a read that started at `length`.
+    /// Records a read that started when the list had the length `length`.
     pub(crate) fn read(&mut self, key: &str, length: usize, list: &[u64]) {
         assert!(list.len() >= length, "a stale read of {key}: {list:?} lacks some of {length} items");
         list.iter().enumerate().for_each(|(position, item)| self.saw(key, position, *item));
     }
 
-    /// Records a write that started at `length`. It has no result if its host has crashed.
+    /// Records a write that started when the list had the length `length`. The write has no result if its host has
+    /// crashed.
     pub(crate) fn wrote(&mut self, key: &str, length: usize, item: u64, result: Option<Result<usize, Error>>) {
         match result {
             Some(Ok(new_length)) => {
@@ -44,7 +45,7 @@ impl History {
         assert!(earlier.is_none_or(|earlier| earlier == item), "{key}[{position}] was {earlier:?}, and is {item}");
     }
 
-    /// Compares it with the final lists.
+    /// Compares the history with the final lists.
     pub(crate) fn check(&self, lists: &BTreeMap<String, Vec<u64>>) -> Result<(), String> {
         let mut stored = BTreeSet::new();
         for item in lists.values().flatten() {
@@ -101,7 +102,8 @@ impl Watched {
         &self.lists
     }
 
-    /// Describes a key of which it has yet to see some items. Panics unless it has seen the others in their order.
+    /// Describes a key for which the consumer has yet to see some items. Panics unless the consumer has seen the other
+    /// items in order.
     pub(crate) fn lacks(&self, stored: &BTreeMap<String, Vec<u64>>) -> Option<String> {
         stored.iter().find_map(|(key, list)| {
             let seen = self.lists.get(key).map_or(&[][..], Vec::as_slice);

@@ -69,7 +69,7 @@ fn scans_and_deletions_cross_ranges_that_the_handle_has_not_seen() {
     let rows = fill(&stale, 0..300, 3);
     let (backward, deleting) = (kv(&hosts[1]), kv(&hosts[1]));
     [&backward, &deleting].iter().for_each(|kv| drop(kv.get("").wait()));
-    // The range between the last two is empty.
+    // The range between the last two boundaries is empty.
     for boundary in [key(10), key(150), key(200), key(199) + "x"] {
         kv(&hosts[1]).split_at(boundary).wait().unwrap();
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// The top-level modules, lowest first.
 const LAYERS: [&str; 4] = ["model", "client", "host", "testing"];
-/// What the layers below `host` must not name. They would then need a host, or the feature `host`.
+/// What the layers below `host` must not name. Those layers would otherwise need a host, or the feature `host`.
 const ONLY_ON_HOSTS: [&str; 6] = ["Cluster", "Node", "NodeHost", "OnDisk", "rocksdb", "longboat_io"];
 
 fn rank(module: &str) -> Option<usize> {
@@ -16,8 +16,8 @@ fn words(code: &str) -> impl Iterator<Item = &str> {
     code.split(|c: char| !c.is_alphanumeric() && c != '_')
 }
 
-/// What a line uses from above, in a file of `layer` that is `depth` levels below the crate root. A list or a public
-/// name at the crate root counts too, because it hides the layer.
+/// The names from higher layers that a line uses. The line is in a file of `layer` that is `depth` levels below the
+/// crate root. A list or a public name at the crate root counts too, because it hides the layer.
 fn upward_uses<'a>(layer: &str, depth: usize, line: &'a str) -> Vec<&'a str> {
     if rank(layer) >= rank("host") || line.trim_start().starts_with("//") || line == "    use super::*;" {
         return Vec::new();

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use testkit::{assert_has, until};
 
-/// Runs steps in a given span, and returns what they read. It ignores errors. Keys are partitioned by their first
-/// slash.
+/// Runs steps in a given span, and returns what they read. The machine ignores errors. Keys are partitioned by their
+/// first slash.
 pub(crate) struct Scripts;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -89,7 +89,7 @@ fn random_steps(rng: &mut fastrand::Rng) -> Vec<Step> {
     }
 }
 
-/// Replicas of all releases must agree on this.
+/// Replicas of all releases must agree on the behaviour that this test checks.
 #[test]
 fn only_a_deleted_span_of_up_to_64_rows_counts_towards_what_a_command_writes() {
     let (hosts, _stores) = start_in_memory(1, store().space::<Scripts>("scripts"));
@@ -207,7 +207,7 @@ fn no_split_parts_a_partition() {
     assert_has(&error.to_string(), r#"the boundary "b/7" is inside the partition "b/""#);
     assert_eq!(scripts.watch("w", "b/7"..).wait().unwrap_err().kind, ErrorKind::Invalid);
 
-    // One partition is ten times too large, and the small ones around it fit into one range on each side.
+    // One partition is ten times too large, and the small partitions around it fit into one range on each side.
     let sizes = [("a1/", 1), ("a2/", 1), ("a3/", 1), ("b/", 400), ("c1/", 1), ("c2/", 1)];
     let puts =
         sizes.iter().flat_map(|(partition, rows)| (0..*rows).map(move |row| put(&format!("{partition}{row}"), 100)));

@@ -57,7 +57,7 @@ fn rows_that_exceed_a_command_never_freeze_their_range() {
     // The keys and values of these rows alone would fit into a command.
     fill(&kv, 1..5, hosts.config(1).payload_bytes_max / 4 - key(1).len());
     kv.put(key(0), "").wait().unwrap();
-    // Only now, since empty halves could begin to merge before their boundary is fixed.
+    // The split follows the writes, since empty halves could begin to merge before their boundary is fixed.
     kv.split_at(key(1)).wait().unwrap();
     let generation = || hosts[1].cluster().ranges(TIMEOUT).wait().unwrap().ranges[0].descriptor.generation;
     let before = generation();
@@ -116,7 +116,8 @@ fn a_merge_neither_overtakes_a_waiting_backup_nor_runs_beside_it() {
     drop(earlier);
     has_started.recv().unwrap();
 
-    // The last attempts of such a call have almost no time. On a busy machine, the first may be as unlucky.
+    // The last attempts of such a call have almost no time. On a busy machine, the first attempt may also run out of
+    // time.
     wait_for("five errors in a row that name the backup", || {
         let error = || kv.with_timeout(SOON).merge_at("m").wait().unwrap_err();
         (0..5).all(|_| error().detail.contains("a backup at host 1"))

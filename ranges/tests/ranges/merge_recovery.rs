@@ -34,7 +34,7 @@ pub(crate) fn has_complete_backup(hosts: &Hosts, barrier_timeout: Duration) -> b
     attempt(hosts, temp_dir().path(), barrier_timeout, false).is_some_and(|manifest| manifest.is_complete())
 }
 
-/// Waits until host 1 has applied all that any host has of the group.
+/// Waits until host 1 has applied every entry of the group that any host has.
 pub(crate) fn catch_up(hosts: &Hosts, group: GroupId) {
     let applied = |id: u64| hosts[id].replica(group).ok().map(|it| it.info().applied);
     let latest = hosts.ids().into_iter().map(applied).max().unwrap();
@@ -117,7 +117,7 @@ fn a_recovery_that_loses_any_step_leaves_each_key_with_one_owner() {
     (1..2 * pairs).for_each(|boundary| divide(&first, &key(boundary)));
     verify(&hosts, &first);
 
-    // Pair n loses step n and the later ones of its group. The last loses only the write after the merge.
+    // Pair n loses step n and the later steps of its group. The last pair loses only the write after the merge.
     let (merges, via) = (Vec::from_iter((0..pairs).map(|pair| plan(&first, &key(2 * pair + 1)))), kv(&hosts[2]));
     let loses_source = |pair: usize| matches!(STEPS.get(pair), Some(Freeze | Retire));
     for (pair, merge) in merges.iter().enumerate() {

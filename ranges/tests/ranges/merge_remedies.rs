@@ -1,4 +1,4 @@
-//! What backups, restores, reports and clients make of ranges that are lost, or that lag, after a merge.
+//! How backups, restores, reports and clients handle ranges that are lost, or that lag, after a merge.
 
 use crate::merge_recovery::{
     back_up_available, catch_up, has_complete_backup, lose_hosts_2_and_3, merge_and_forget, recover, with_sources_apart,
@@ -25,11 +25,11 @@ fn rows<const N: usize>(rows: [(&str, &str); N]) -> Vec<Row> {
     rows.map(|(key, value)| (key.into(), value.into())).into()
 }
 
-/// Waits until the catalog knows every host and outlives the loss of any, and returns its group.
+/// Waits until the catalog knows every host and can survive the loss of any host. Returns the catalog's group.
 pub(crate) fn await_catalog_voters(hosts: &Hosts) -> GroupId {
     let catalog = hosts[1].cluster().record().unwrap().group;
     wait_for("three voters", || hosts[1].replica(catalog).is_ok_and(|it| it.membership().voters.len() >= 3));
-    // Until then, a host that is down could hide a group from a backup.
+    // Until all hosts are registered, a host that is down could hide a group from a backup.
     wait_for("the registrations", || {
         let known = hosts[1].cluster().catalog(TIMEOUT).wait().unwrap().summary.hosts;
         known.len() == hosts.ids().len() && known.values().all(|host| !host.store.is_zero())
@@ -37,7 +37,7 @@ pub(crate) fn await_catalog_voters(hosts: &Hosts) -> GroupId {
     catalog
 }
 
-/// Backs the cluster up, gives up all hosts, and returns the rows of a restore on a new one.
+/// Backs the cluster up, gives up all hosts, and returns the rows of a restore on a new host.
 fn move_to_a_new_host(hosts: &mut Hosts) -> Vec<Row> {
     let dir = temp_dir();
     back_up_whole(hosts, dir.path());
@@ -230,7 +230,7 @@ fn a_write_through_an_old_route_stays_out_of_the_log_of_a_retired_range_on_anoth
     assert_eq!(kv(&hosts[1]).get("m").wait().unwrap(), Some("new".into()));
 }
 
-/// Otherwise the check of the stale survivor would overlook the child while that one's hosts are silent.
+/// Otherwise the check of the stale survivor would overlook the child while the child's hosts are unreachable.
 #[test]
 fn a_recovered_catalog_lists_the_ranges_of_all_survivors_before_any_is_recovered() {
     let (mut hosts, _stores) = start_in_memory(3, manual_store(NEVER));
@@ -277,7 +277,7 @@ fn the_source_of_an_aborted_merge_serves_although_its_new_neighbour_was_frozen()
 }
 
 /// Makes a cluster whose host 1 has missed the merge at "m", and backs it up with a newer row and a split at
-/// `boundary`. Recovers it on that host, and deletes the merge's target.
+/// `boundary`. Recovers the cluster on host 1, and deletes the merge's target.
 fn recover_before_a_merge(dir: &Path, boundary: Option<&str>) -> Hosts {
     let mut hosts = start(3, |_| manual_store(SOON));
     let first = create::<Kv>(&hosts, "kv", 3);
@@ -311,7 +311,7 @@ fn a_restore_does_not_yield_newer_rows_to_a_range_that_has_missed_its_merge_or_t
         let dir = temp_dir();
         let hosts = recover_before_a_merge(dir.path(), boundary);
         let survivor = kv(&hosts[1]);
-        // The child's generation passes that of the backup.
+        // The child's generation rises above the generation in the backup.
         ('n'..='t').for_each(|boundary| survivor.split_at(boundary.to_string()).wait().unwrap());
         let restore = || restore_with_deleted(&hosts[1], dir.path());
         for outdated in survivor.list("m"..).wait().unwrap() {

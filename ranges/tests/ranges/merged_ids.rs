@@ -1,4 +1,5 @@
-//! What remains of merged ranges: only their IDs, which must do all that their records and tombstones did.
+//! What remains of merged ranges: only their IDs. The IDs must serve every purpose of the former records and
+//! tombstones.
 
 use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget};
 use crate::merge_remedies::await_catalog_voters;
@@ -20,7 +21,7 @@ fn has_only_id(host: &NodeHost, group: GroupId) -> bool {
     shared.factories.catalog().unwrap().is_only_merged(group) && shared.registry.stored(group).is_none()
 }
 
-/// Merges the range at "m" and then others, until host 1 has only its ID. Returns that.
+/// Merges the range at "m" and then other ranges, until host 1 keeps only the ID of the range at "m". Returns that ID.
 fn merge_until_dropped(hosts: &Hosts) -> GroupId {
     let kv = kv(&hosts[1]);
     let source = range_of(&kv, "m").group;
@@ -33,7 +34,7 @@ fn merge_until_dropped(hosts: &Hosts) -> GroupId {
     source
 }
 
-/// The groups that the catalog does not take for deleted. A split that has failed may keep its ID reserved.
+/// The groups that the catalog does not consider deleted. A split that has failed may keep its ID reserved.
 fn recorded(host: &NodeHost) -> BTreeSet<GroupId> {
     let groups = host.cluster().catalog(TIMEOUT).wait().unwrap().groups.into_iter();
     let open = groups.filter(|(_, record)| !matches!(record.state, GroupState::Reserved | GroupState::Deleted));
@@ -105,7 +106,8 @@ fn a_restore_brings_back_a_range_of_which_only_the_id_was_left() {
     assert!(!hosts[1].cluster().node().host().factories.is_merged(source));
 }
 
-/// All five hosts have the catalog. The range at "m" is on hosts 2, 3 and 4, and the one before it on 2, 3 and 5.
+/// All five hosts have the catalog. The range at "m" is on hosts 2, 3 and 4, and the preceding range is on hosts 2, 3
+/// and 5.
 fn with_the_source_on_host_4() -> Hosts {
     let mut hosts = Hosts::in_memory(3, |setup| install(setup, manual_store(SOON)));
     hosts.connected();
@@ -115,7 +117,7 @@ fn with_the_source_on_host_4() -> Hosts {
     let (kv, cluster) = (kv(&hosts[1]), hosts[1].cluster());
     kv.create([2, 3].map(HostId)).wait().unwrap();
     cluster.set_policy(PolicyChange::default().balance(false), TIMEOUT).wait().unwrap();
-    // Only now, since the creation turns balancing on.
+    // The hosts are added only now, since creating the key space turns balancing on.
     let added = [("x", hosts.add_host()), ("a", hosts.add_host())];
     hosts.connected();
     divide(&kv, "m");
@@ -125,10 +127,10 @@ fn with_the_source_on_host_4() -> Hosts {
     }
     ["a", "x"].into_iter().for_each(|key| kv.put(key, "old").wait().unwrap());
     verify(&hosts, &kv);
-    // While it grows, two hosts can take its quorum.
+    // While the catalog's group grows, the loss of two hosts can cost it its quorum.
     let has_grown = |id: u64| hosts[id].replica(catalog).is_ok_and(|it| it.membership().voters.len() == 5);
     wait_for("five voters", || (1..=5).all(has_grown));
-    // Until then, a host that is down could hide a group from a backup.
+    // Until all hosts are registered, a host that is down could hide a group from a backup.
     wait_for("the registrations", || {
         let known = cluster.catalog(TIMEOUT).wait().unwrap().summary.hosts;
         known.len() == 5 && known.values().all(|host| !host.store.is_zero())

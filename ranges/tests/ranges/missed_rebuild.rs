@@ -28,7 +28,7 @@ fn rebuild_without_host_1(hosts: &mut Hosts) {
     rebuild(hosts, &[1]);
 }
 
-/// Host 1 must be closed. Returns that directory.
+/// Host 1 must be closed. Returns the new, empty directory.
 fn rebuild_with_host_1_on_an_empty_directory(hosts: &mut Hosts) -> impl Drop + use<> {
     let empty = temp_dir();
     hosts.open_with(1, |s| s.config.data_dir = empty.path().join("1"));
@@ -60,7 +60,8 @@ fn restore(host: &NodeHost, dir: &Path) {
     let _ = until("the restore", || restore_with_deleted(host, dir).ok());
 }
 
-/// Backs up all ranges in an epoch above those that a restore skips, so that one after a rebuild uses an epoch again.
+/// Backs up all ranges in an epoch above the epochs that a restore skips. A restore after a rebuild then reuses an
+/// epoch.
 fn back_up_in_a_high_epoch(hosts: &mut Hosts, dir: &Path) {
     let (first, scratch, exports) = (testkit::complete_backup(&hosts[1]), temp_dir(), temp_dir());
     let (disk, replica): (SharedDisk, _) = (Arc::new(RealDisk), ReplicaId(1));
@@ -82,7 +83,7 @@ fn delete(host: &NodeHost, group: GroupId) {
     until("the deletion", || host.cluster().delete_group(group, TIMEOUT).wait().ok());
 }
 
-/// A host that is off may keep it from finishing.
+/// A host that is off may keep the deletion from finishing.
 fn begin_deletion(host: &NodeHost, group: GroupId) {
     let attempt = || host.cluster().delete_group(group, Duration::from_secs(2)).wait();
     wait_for("the deletion to begin", || attempt().is_ok() || is_deleted(host, group));
@@ -204,7 +205,7 @@ fn a_host_of_the_old_catalog_cannot_pass_a_deletion_on_to_one_of_the_new() {
     kv(&hosts[2]).put("x", "new").wait().unwrap();
 
     hosts.close(1);
-    // The pauses favour the order in which host 1 repeats it just after host 4 has met the new catalog.
+    // The pauses favour the order in which host 1 repeats the deletion just after host 4 has met the new catalog.
     let pause = || std::thread::sleep(Duration::from_millis(300));
     hosts.open_with(1, |s| s.is_introduced = false);
     pause();
@@ -267,7 +268,7 @@ fn a_recovery_from_before_the_rebuild_does_not_stop_a_range_that_was_restored_si
     let (dir, mut hosts) = (temp_dir(), with_empty_second_host());
     let last = range_of(&kv(&hosts[1]), "x").group;
     back_up_whole(&hosts, dir.path());
-    // The recovery's epoch is then more than one above that of the backup.
+    // The recovery's epoch is then more than one above the backup's epoch.
     delete(&hosts[1], last);
     restore(&hosts[1], dir.path());
     move_to(&hosts, last, 1);

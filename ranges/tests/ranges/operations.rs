@@ -102,10 +102,10 @@ fn a_recovery_after_a_restore_does_not_take_a_merged_range_for_gone() {
     let restored = kv(&hosts[survivor]);
     assert_eq!(collect(restored.scan(..)), rows);
     verify(&hosts, &restored);
-    // With a gap, the keys no longer tell that nothing else is missing.
+    // With a gap, the keys no longer prove that nothing else is missing.
     let last = range_of(&restored, &key(20)).group;
     until("the deletion", || hosts[survivor].cluster().delete_group(last, TIMEOUT).wait().ok());
-    // The other two can commit the deletion without the survivor.
+    // The other two hosts can commit the deletion without the survivor.
     let catalog = until("the catalog's record", || hosts[survivor].cluster().record()).group;
     let applied = |id: u64| hosts[id].replica(catalog).ok().map(|replica| replica.info().applied);
     let latest = ids.into_iter().filter_map(applied).max();

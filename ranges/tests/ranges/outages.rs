@@ -25,7 +25,7 @@ fn reads(kv: &Ranges<Kv>) -> Vec<Call<Option<Vec<u8>>>> {
     Vec::from_iter((0..CALLS).map(|_| kv.get(KEY)))
 }
 
-/// Returns the searches and reads that host 2 sends for calls that time out. Each has the key.
+/// Returns the searches and reads that host 2 sends for calls that time out. Each of these requests contains the key.
 fn requests_until_timeout(hosts: &Hosts) -> usize {
     let requests = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&requests);

@@ -8,7 +8,7 @@ use longboat_ranges::{ErrorKind, Kv};
 use std::ops::ControlFlow;
 use testkit::{Hosts, TIMEOUT, assert_has, temp_dir, until, wait_for};
 
-/// The findings about ownership, once there are any.
+/// The findings about ownership, as soon as there is such a finding.
 fn findings(hosts: &Hosts) -> Vec<String> {
     until("a finding", || {
         let health = hosts[1].cluster().health(TIMEOUT).wait().unwrap();

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, wait_for};
 
-/// The last one has the watch, and never restarts.
+/// The last host has the watch, and never restarts.
 const HOSTS: u64 = 5;
 const KEYS: usize = 40;
 const CLIENTS: u64 = 3;
@@ -40,7 +40,7 @@ impl Load {
         }
     }
 
-    /// Consumes the watch, so that ranges can merge. Returns it once the load has stopped.
+    /// Consumes the watch, so that ranges can merge. Returns the watch once the load has stopped.
     fn run_consumer(&self, lists: &Ranges<Lists>, mut rng: fastrand::Rng) -> Watch<Lists> {
         let mut watch = lists.watch("checker", ..).wait().unwrap();
         while !self.is_stopped.load(Ordering::Relaxed) {
@@ -76,7 +76,7 @@ fn lists(host: &NodeHost) -> Ranges<Lists> {
     handle(host, "lists")
 }
 
-/// Splits a range, merges two or moves a replica. It may fail, and may finish later.
+/// Splits a range, merges two ranges or moves a replica. The operation may fail, and may finish later.
 fn reshape(host: &NodeHost, rng: &mut fastrand::Rng) -> impl FnOnce() + use<> {
     let (lists, key) = (lists(host), key(rng.usize(..KEYS)));
     let (mut reshaped, mut moved, range) = (None, None, range_of(&lists, &key));

@@ -1,4 +1,4 @@
-//! A slow request is not a lost one: it runs once, and answers.
+//! A slow request is not treated as lost: it runs once, and answers.
 
 use crate::support::*;
 use longboat_ranges::{Abort, Call, ErrorKind, RangeMachine, Ranges, Rows, Span};
@@ -65,7 +65,8 @@ fn start_gated(replicas: u64, via: u64) -> (Hosts, Ranges<Gated>) {
     (hosts, ranges)
 }
 
-/// Starts as many long queries as run beside a range's other requests. The next one makes those wait.
+/// Starts as many long queries as can run beside a range's other requests. One more long query makes the other requests
+/// wait.
 fn use_up_side_lookups(ranges: &Ranges<Gated>, name: &str) -> Vec<Call<()>> {
     let start = |count| {
         let read = ranges.read(name.into());

@@ -191,7 +191,7 @@ fn a_corrupt_store_is_reported_until_it_is_replaced_and_other_replicas_answer() 
     let dir = hosts.dir(3).join("ranges");
     let local = kv(&hosts[3]);
     wait_for("the replica to stop", || {
-        // A compaction can replace a table that it has read before the damage.
+        // A compaction can replace a table that the compaction has read before the damage.
         corrupt_tables(&dir);
         // The read that meets the corruption may fail.
         assert!(local.scan(..).collect::<Result<Vec<_>, _>>().ok().is_none_or(|read| read == rows));

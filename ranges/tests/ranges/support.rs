@@ -14,7 +14,7 @@ use testkit::{Hosts, Setup, TIMEOUT, until, wait_for};
 /// Longer than any test.
 pub(crate) const NEVER: Duration = Duration::from_secs(3600);
 
-/// Each key has a list of numbers. A command appends one, and returns the list's new length.
+/// Each key has a list of numbers. A command appends a number, and returns the list's new length.
 pub(crate) struct Lists;
 
 impl RangeMachine for Lists {
@@ -70,7 +70,7 @@ pub(crate) fn start(count: u64, store: impl Fn(u64) -> RangeStore + Send + Sync 
     Hosts::start(count, move |setup| install(setup, store(setup.id)))
 }
 
-/// Starts hosts with stores in memory. Index those by a host's ID.
+/// Starts hosts with stores in memory. Index the stores by a host's ID.
 pub(crate) fn start_in_memory(count: u64, store: RangeStore) -> (Hosts, Arc<[MemoryStore]>) {
     let stores: Arc<[_]> = (0..=count).map(|_| MemoryStore::default()).collect();
     let shared = Arc::clone(&stores);
@@ -142,7 +142,7 @@ pub(crate) fn plan<M: RangeMachine>(ranges: &Ranges<M>, key: &str) -> ManualMerg
     ManualMerge::plan(ranges, key, NEVER).wait().unwrap()
 }
 
-/// Returns the state of the last step's group, unless that is deleted.
+/// Returns the state of the last step's group, unless that group is deleted.
 pub(crate) fn send<M: RangeMachine>(merge: &ManualMerge, via: &Ranges<M>, steps: &[MergeStep]) -> Option<RangeState> {
     steps.iter().fold(None, |_, step| until("a step", || merge.send(via, *step).wait().ok()))
 }
@@ -203,7 +203,8 @@ pub(crate) fn metric(host: &NodeHost, series: &str) -> Option<f64> {
         .find_map(|line| line.strip_prefix("longboat_")?.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
 }
 
-/// Runs a recovery. A host that has just responded is refused for some seconds, so this repeats it until then.
+/// Runs a recovery. A host that has just responded is refused for some seconds, so this function repeats the recovery
+/// until it is accepted.
 #[track_caller]
 pub(crate) fn run_recovery(host: &NodeHost, options: RecoverOptions) -> Result<RecoveryReport, ClusterError> {
     until("the lost hosts to fall silent", || match host.cluster().recover(options.clone()).wait() {

@@ -6,7 +6,7 @@ use longboat_ranges::{Abort, RangeMachine, RangeStore, Ranges, Rows, Span};
 use std::time::Duration;
 use testkit::{Hosts, Sum, TIMEOUT, assert_has, bootstrap, group_config, until, wait_for};
 
-/// A command is the number of the version that has introduced it. An older build panics at it.
+/// A command is the number of the version that has introduced it. An older build panics at such a command.
 struct Versioned<const VERSION: u32>;
 
 impl<const VERSION: u32> RangeMachine for Versioned<VERSION> {
@@ -57,7 +57,7 @@ fn a_new_command_waits_until_every_host_has_it_and_then_excludes_old_builds() {
     upgrade(&mut hosts, 2);
     let new = upgrade(&mut hosts, 1);
     new.write(1).wait().unwrap();
-    // Wherever it lands, and so even at a build that can decode it.
+    // The command is refused at every host, even by a build that can decode it.
     let is_refused =
         || new.write(2).wait().is_err_and(|error| !error.may_have_applied && error.detail.contains("finalize"));
     assert!(is_refused());
@@ -79,7 +79,7 @@ fn a_new_command_waits_until_every_host_has_it_and_then_excludes_old_builds() {
     hosts.open_with(3, |setup| install(setup, build::<2>()));
     handle::<Versioned<2>>(&hosts[3], "app").write(2).wait().unwrap();
 
-    // An old build on an empty directory learns it from its peers.
+    // An old build on an empty directory learns the finalized version from its peers.
     let old = hosts.add_host();
     wait_for("the old build to fail", || hosts[old].info().failed.is_some());
     hosts.abort(old);
@@ -160,7 +160,7 @@ fn the_creation_of_an_existing_key_space_finalizes_no_upgrade() {
     let new = upgrade(&mut hosts, 1);
     new.write(1).wait().unwrap();
     stop(&hosts, group);
-    // The stopped range gives no hint, and fails the call unless that starts it.
+    // The stopped range gives no hint, and fails the call unless the call starts the range.
     drop(new.with_timeout(Duration::from_secs(3)).create([HostId(1)]).wait());
     hosts.close(1);
     assert!(hosts.try_open_with(1, |_| {}).is_ok());

@@ -196,7 +196,7 @@ fn a_watch_is_completed_after_an_interrupted_creation_and_has_a_gap_after_an_int
     assert_eq!(kv.watch("w", ..).wait().unwrap_err().kind, ErrorKind::Gap);
 }
 
-/// The guide's index relies on this, to scan its table once.
+/// The guide's index relies on this behaviour, to scan its table once.
 #[test]
 fn one_ack_covers_the_notices_of_all_restored_ranges() {
     let ((hosts, _stores), dir) = (start_in_memory(1, manual_store(NEVER)), temp_dir());

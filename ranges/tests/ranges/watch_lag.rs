@@ -1,4 +1,4 @@
-//! Health reports a watch whose consumer is away, and a setting bounds the memory for it.
+//! Health reports a watch whose consumer is away, and a setting bounds the memory for such a watch.
 
 use crate::support::*;
 use longboat_ranges::{ErrorKind, Kv};

@@ -1,6 +1,7 @@
 //! Reads the entries of a span from a cluster backup. It needs no host.
 //!
-//! A backup is what a crash of all clients leaves. So a lock counts as committed exactly if the backup has its record.
+//! A backup has the state that a crash of all clients would leave. So a lock counts as committed exactly if the backup
+//! has the commit record of the lock's transaction.
 
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Result};

@@ -15,7 +15,7 @@ use longboat_ranges::{Bytes, Position, Span};
 use std::collections::BTreeMap;
 
 pub(super) enum Outcome {
-    /// With the position, if it was asked for.
+    /// The attempt has committed. The value is its position, if the caller asked for it.
     Committed(Option<Position>),
     /// The attempt has no effect. These locks were in its way.
     Conflict(Locks),
@@ -24,7 +24,7 @@ pub(super) enum Outcome {
 /// A transaction that takes locks.
 struct Locking {
     sender: Sender,
-    /// The shortest written key, since every lock has a copy of it.
+    /// The shortest written key, since every lock has a copy of the primary key.
     primary: Bytes,
     date: Date,
     /// The written keys, in ascending order.
@@ -44,7 +44,7 @@ pub(super) async fn commit(sender: &Sender, plan: Plan, reports_position: bool) 
             return outcome(output);
         }
     }
-    // A task of its own, so that a caller who drops the call leaves no locks.
+    // The commit runs in its own task, so that a caller who drops the call leaves no locks.
     sender.ranges().spawn(in_steps(sender.clone(), plan)).await?
 }
 
@@ -162,7 +162,7 @@ impl Locking {
         }
     }
 
-    /// Leaves the keys of the record in `others`.
+    /// Sends `Decide`, and leaves the keys that the commit record lists in `others`.
     async fn send_decision(&self, id: &TxnId, others: &mut Vec<Bytes>) -> Result<Outcome> {
         let sender = self.sender.with_grace();
         loop {
@@ -186,7 +186,8 @@ impl Locking {
     }
 
     /// Drops the locks of a transaction for which no `Decide` can succeed any more, and returns `result`. Only a rerun
-    /// waits for that, because it would meet the locks. If it fails, readers and the sweeper drop the locks.
+    /// waits until the locks are dropped, because the rerun would meet them. If dropping fails, readers and the sweeper
+    /// drop the locks.
     async fn unlock(self, id: TxnId, result: Result<Outcome>) -> Result<Outcome> {
         let command = Finish { id, keys: self.keys, commits: false, is_own: true };
         if result.is_ok() {

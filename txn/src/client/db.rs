@@ -172,7 +172,7 @@ impl Db {
         })
     }
 
-    /// Creates the key space. `RangeStore::open` and `longboat serve` do that by themselves. See [`Ranges::create`].
+    /// Creates the key space. `RangeStore::open` and `longboat serve` create it automatically. See [`Ranges::create`].
     pub fn create(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         self.ranges.create(hosts)
     }

@@ -1,5 +1,5 @@
-//! The client: transactions as ordinary code over the commands and queries of the machine. It runs on a host and in a
-//! front end alike, and must not know `host`.
+//! The client: transactions as ordinary code over the commands and queries of the machine. The client runs on a host
+//! and in a front end alike, and must not depend on the module `host`.
 
 mod backup;
 mod commit;

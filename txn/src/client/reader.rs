@@ -15,7 +15,8 @@ pub(super) struct Reader<'a> {
     /// The stamps of the transaction's earlier reads, followed by the stamps of this read. `None` outside a
     /// transaction.
     stamps: Option<Vec<Stamp>>,
-    /// The stamps from this index on have held at one moment, which is after the moments of all other stamps.
+    /// The stamps from this index on were all valid at one moment. That moment is later than the reads of all other
+    /// stamps.
     newest: usize,
     /// The date in the last answer.
     today: Option<Date>,
@@ -103,7 +104,8 @@ impl<'a> Reader<'a> {
         self.stamps.as_ref().is_some_and(|stamps| !stamps.is_empty())
     }
 
-    /// All stamps if they are all in `range`, so that the next query can test them at its own moment. Otherwise none.
+    /// Returns all stamps if they are all in `range`, so that the next query can test them at its own moment. Otherwise
+    /// returns no stamps.
     fn stamps_within(&self, range: &Span) -> Vec<Stamp> {
         let stamps = self.stamps.as_ref().filter(|stamps| stamps.iter().all(|stamp| range.covers(&stamp.span())));
         stamps.cloned().unwrap_or_default()

@@ -1,4 +1,5 @@
-//! Clears what other transactions have left: it waits for their locks or resolves them, and deletes expired keys.
+//! Clears the obstacles that other transactions have left. Waits for their locks or resolves the locks, and deletes
+//! expired keys.
 //!
 //! Invariants: a lock is applied only after its record was seen. A lock is dropped only once the primary key has
 //! neither the lock nor the record. A record is purged only after all its keys have been finished.
@@ -56,8 +57,9 @@ async fn resolve(sender: &Sender, id: TxnId, keys: Vec<Bytes>) -> Result<()> {
     finish(sender, Finish { id, keys, commits, is_own: false }).await
 }
 
-/// Aborts the transaction unless it has committed, and returns whether it has. Returns `None` if the transaction has
-/// ended earlier and has left no record. Its remaining locks may then be dropped, but it may have committed.
+/// Aborts the transaction unless it has committed, and returns whether it has committed. Returns `None` if the
+/// transaction has ended earlier and has left no record. Its remaining locks may then be dropped, although the
+/// transaction may have committed.
 pub(super) async fn abandon(sender: &Sender, id: &TxnId) -> Result<Option<bool>> {
     match sender.write(Command::Abandon(Abandon { id: id.clone() })).await? {
         Some(Output::Done) => Ok(Some(false)),

@@ -15,7 +15,7 @@ const GRACE: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct Sender {
     db: Db,
-    /// On the clock of [`Ranges::now`].
+    /// The call's deadline, on the clock of [`Ranges::now`].
     deadline: Duration,
 }
 
@@ -99,7 +99,7 @@ impl Sender {
 
     /// Groups `items` by the ranges that probably have them. The items must ascend by their first keys.
     ///
-    /// Only a stamp can span ranges. That is a conflict, because the stamp cannot be tested any more.
+    /// Only a stamp can span ranges. Such a stamp is a conflict, because the stamp cannot be tested any more.
     pub(super) async fn divide<T>(&self, items: Vec<T>, span_of: impl Fn(&T) -> Span) -> Result<Vec<Vec<T>>> {
         if items.len() == 1 {
             return Ok(vec![items]);

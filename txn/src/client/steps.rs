@@ -36,7 +36,7 @@ pub trait Home {
     fn ranges<M: RangeMachine>(&self, name: &str) -> Result<Ranges<M>, longboat_ranges::Error>;
 }
 
-/// What the rows of a span have besides live values.
+/// The locks, records and deadlines that the rows of a span hold in addition to live values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leftovers {
     /// The locked keys.

@@ -12,7 +12,7 @@ use longboat_ranges::Position;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The longest pause after the first conflict is the time of the attempt, but at least this.
+/// The longest pause after the first conflict is the time of the attempt, but at least this minimum.
 const BACKOFF_MIN: Duration = Duration::from_micros(500);
 /// The longest pause doubles this many times, but never exceeds [`BACKOFF_MAX`].
 const DOUBLINGS_MAX: u32 = 5;

@@ -1,6 +1,6 @@
 //! `Tx`: the reads and writes of one attempt of a transaction.
 //!
-//! Invariant: a read returns only once it and all earlier reads are known to have held at one instant.
+//! Invariant: a read returns only once this read and all earlier reads are known to have been valid at one instant.
 
 use super::reader::{Reader, confirm};
 use super::sender::Sender;
@@ -174,7 +174,7 @@ impl Tx {
             workspace.count(&heads, true)?;
             let stored = heads.len();
             let page = overlay(&workspace, heads, &before, &span, is_reverse);
-            // The attempt's own deletions hide stored keys. Without growing pages, each would cost a query.
+            // The attempt's own deletions hide stored keys. Without growing pages, each hidden key would cost a query.
             let growth = if page.len() < stored { 2 * stored } else { 0 };
             entries.extend(page);
             rows_max = limit.saturating_sub(entries.len()).max(growth);

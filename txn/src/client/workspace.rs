@@ -1,7 +1,7 @@
-//! `Workspace`: what one attempt of a transaction has read and written. It sends nothing.
+//! `Workspace`: what one attempt of a transaction has read and written. A workspace sends nothing.
 //!
-//! Invariants: an attempt stays within its limits. After a conflict or an excess, the attempt cannot commit, whatever
-//! its closure does with the error.
+//! Invariants: an attempt stays within its limits. After a conflict or an exceeded limit, the attempt cannot commit,
+//! whatever its closure does with the error.
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{
@@ -36,7 +36,7 @@ struct Usage {
 
 /// What an attempt wants to commit.
 pub(super) struct Plan {
-    /// In the order of their keys.
+    /// The writes, in the order of their keys.
     pub(super) writes: Vec<Write>,
     pub(super) stamps: Vec<Stamp>,
     /// A host's date at the end of the attempt, if the attempt has read anything.
@@ -105,8 +105,8 @@ impl Workspace {
         self.check_limits()
     }
 
-    /// Takes the stamps of a confirmed read, of which the first `earlier` were known at its start. If another read has
-    /// ended meanwhile, returns all stamps, which must then be confirmed together.
+    /// Takes the stamps of a confirmed read. The first `earlier` stamps were known when the read began. If another read
+    /// has ended meanwhile, returns all stamps, which must then be confirmed together.
     pub(super) fn end_read(&mut self, earlier: usize, mut stamps: Vec<Stamp>) -> Result<Option<Vec<Stamp>>> {
         self.check_is_live()?;
         let scans = stamps[earlier..].iter().filter(|stamp| stamp.key().is_none());
@@ -120,7 +120,8 @@ impl Workspace {
         Ok(Some(self.stamps.clone()))
     }
 
-    /// Records that the attempt needs only the life of `key` from the read that has given the stamp at `index`.
+    /// Weakens the stamp at `index`, so that the attempt depends only on the continued existence of `key`, and not on
+    /// its value.
     pub(super) fn weaken(&mut self, index: usize, key: Bytes, created: Position) {
         if let Some(stamp) = self.stamps.get_mut(index).filter(|stamp| stamp.key() == Some(&key)) {
             *stamp = Stamp::Life { key, created };

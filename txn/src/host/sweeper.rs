@@ -1,7 +1,7 @@
 //! Clears the abandoned locks, the abandoned records and the expired keys that no reader meets.
 //!
-//! Each host sweeps the ranges that it leads, a page of each range in turn. It begins a pass over a range only if the
-//! range has changed or has something due. No read depends on the sweeper.
+//! Each host sweeps the ranges that it leads, a page of each range in turn. The host begins a pass over a range only if
+//! the range has changed or has something due. No read depends on the sweeper.
 
 use crate::client::Db;
 use crate::client::resolve::{clear, complete};
@@ -17,13 +17,14 @@ use std::time::Duration;
 
 /// How often the sweeper looks for ranges that need a pass.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of a page with its clearing, so that an unavailable range delays the other ranges only briefly.
+/// The timeout for reading and clearing one page, so that an unavailable range delays the other ranges only briefly.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// When a range is swept again after a failure.
+/// How long the sweeper waits after a failure before it sweeps the range again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// When a range with a later deadline is swept again, in case the date has jumped.
+/// The longest wait before a range with a future deadline is swept again, in case the date has jumped.
 const DUE_DELAY_MAX: Duration = Duration::from_secs(3600);
-/// The pause after a page is the sum of these: a host sweeps at most 100 pages, 5,000 rows or 2 MiB per second.
+/// The pause after a page is the sum of these pauses, so a host sweeps at most 100 pages, 5,000 rows or 2 MiB per
+/// second.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);
 const ROW_PAUSE: Duration = Duration::from_micros(200);
 const MIB_PAUSE: Duration = Duration::from_millis(500);
@@ -80,7 +81,7 @@ impl Sweeper {
         self.queue.retain(|(group, _)| self.passes.contains_key(group));
     }
 
-    /// Sweeps the first page of `span`, and returns the pause that the page has earned.
+    /// Sweeps the first page of `span`, and returns the pause that must follow the page.
     async fn advance(&mut self, group: GroupId, mut span: Span) -> Duration {
         let sender = Sender::new(Db::over(self.ranges.clone()).with_timeout(PAGE_TIMEOUT));
         let (pause, due_in) = match read_page(&sender, &mut span).await {

@@ -7,9 +7,10 @@ use super::Date;
 use longboat_ranges::{Abort, Bytes, Position, Rows};
 use serde::{Deserialize, Serialize};
 
-/// The size of a cell's records. The largest record fits alone. Replicas decide by this limit, so it must never change.
+/// The maximum size of a cell's records. The largest record fits alone. Replicas use this limit to decide a command's
+/// outcome, so it must never change.
 const RECORDS_BYTES_MAX: usize = 3 << 19;
-/// What a record, and each of its keys, counts besides the bytes of the keys.
+/// The bytes that a record and each of its keys count for, in addition to the bytes of the keys.
 const RECORD_BYTES: usize = 40;
 const RECORD_KEY_BYTES: usize = 2;
 
@@ -17,7 +18,8 @@ const RECORD_KEY_BYTES: usize = 2;
 pub(crate) struct Cell {
     pub(crate) head: Option<Head>,
     pub(crate) lock: Option<Lock>,
-    /// The commits of which this key is the primary key, while other keys may still have their locks.
+    /// The records of the commits whose primary key is this key. A record stays while other keys may still have the
+    /// transaction's locks.
     records: Vec<Record>,
 }
 
@@ -112,7 +114,7 @@ impl Cell {
         Ok(())
     }
 
-    /// Removes the lock if it is that of `id`.
+    /// Removes the lock if it belongs to the transaction `id`.
     pub(super) fn unlock(&mut self, id: &TxnId) -> Option<Lock> {
         self.lock.take_if(|lock| lock.id == *id)
     }

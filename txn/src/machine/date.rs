@@ -25,7 +25,8 @@ impl Date {
         Self(self.0.saturating_add(duration.as_millis().try_into().unwrap_or(u64::MAX)))
     }
 
-    /// The time between two dates, whichever is first. So a date that a wrong clock has put into the future is old.
+    /// The time between two dates, whichever is first. So a date that a wrong clock has put into the future counts as
+    /// old.
     pub(super) fn distance(self, other: Self) -> Duration {
         Duration::from_millis(self.0.abs_diff(other.0))
     }

@@ -1,9 +1,10 @@
 //! The machine of a key space with transactions: its rows, commands and queries. `docs/internals/transactions.md` has
 //! the protocol, and `testing/sim/src/model/txn.rs` checks it.
 //!
-//! The machine is private, so no plain handle or watch reaches the key space. It must not know `client`.
+//! The machine is private, so no plain handle or watch reaches the key space. The machine must not depend on the module
+//! `client`.
 //!
-//! Logs, rows and replies keep these types, so they only gain variants.
+//! Logs, rows and replies keep these types, so change these types only by adding variants.
 
 mod cell;
 pub(crate) mod commands;

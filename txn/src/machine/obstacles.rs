@@ -1,4 +1,5 @@
-//! What a request has met and a client must clear away: the locks of other transactions, and expired keys.
+//! The obstacles that a request has met and that a client must clear: the locks of other transactions, and expired
+//! keys.
 
 use super::{Cell, Date, TxnId};
 use longboat_ranges::{Bytes, Position};
@@ -20,7 +21,7 @@ impl Obstacles {
         self.locks.is_empty() && self.expired.is_empty()
     }
 
-    /// Adds the cell if a read must not pass it, and returns whether it did.
+    /// Adds the cell to the obstacles if the cell blocks a read. Returns whether the cell was added.
     pub(super) fn note(&mut self, key: &Bytes, cell: &Cell, today: Date) -> bool {
         match (&cell.lock, &cell.head) {
             (Some(lock), _) => self.locks.entry(lock.id.clone()).or_default().push(key.clone()),

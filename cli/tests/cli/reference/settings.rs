@@ -65,7 +65,7 @@ fn defaults() -> Value {
     defaults
 }
 
-/// Also checks that the default which the doc comment states is the real one.
+/// Also checks that the default which the doc comment states is the real default.
 fn row(table: &str, field: &Field, value: &Value) -> String {
     let (name, doc) = (name(field), doc_comment(field));
     assert!(!doc.is_empty(), "{table}.{name} needs a doc comment");

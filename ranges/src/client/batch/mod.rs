@@ -69,7 +69,7 @@ impl<M: RangeMachine> Ranges<M> {
         self.batch(Access::Write, commands.into_iter().map(request), finish)
     }
 
-    /// Encodes and sorts on the caller's thread.
+    /// Encodes and sorts the items on the caller's thread.
     fn batch<R: DeserializeOwned + 'static, T: Send + 'static>(
         &self,
         access: Access,
@@ -100,7 +100,7 @@ impl<M: RangeMachine> Ranges<M> {
         })
     }
 
-    /// Returns once every item has a result. Each pass gives at least one item of each share its result.
+    /// Returns once every item has a result. In each pass, at least one item of each share gets a result.
     async fn send_all<T: Send + 'static>(
         &self,
         access: Access,

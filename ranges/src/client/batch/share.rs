@@ -197,7 +197,7 @@ impl<M: RangeMachine> Share<M> {
         unrun.into_iter().rev().for_each(|item| self.items.push_front(item));
         let elapsed = Duration::from_nanos(self.ranges.router.rpc.now().nanos_since(sent_at));
         self.items_max = if is_refused { 1 } else { next_items_max(ran, elapsed) };
-        // Otherwise large results would cause the later items to be sent again and again.
+        // Without this limit, large results would cause the later items to be sent again and again.
         let grown = WAVE_ITEMS_MAX.min(GROWTH_MAX * self.message_items_max);
         self.message_items_max = stopped_after.map_or(grown, |count| 2 * count);
         outcome

@@ -41,7 +41,7 @@ use std::time::Duration;
 /// How long a lookup waits for the hosts, and how long a request waits for a replica to begin work on it. The group is
 /// then chosen again. The timeout doubles each time.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between attempts grows by a quarter, so a call waits at most about a quarter longer than its obstacle
+/// The pause between attempts grows by a quarter, so a call waits at most about a quarter longer than the failure
 /// lasts.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
@@ -70,12 +70,12 @@ struct Shared {
     cache: RwLock<Cache>,
     queues: Queues,
     followers: Followers,
-    /// On the host's clock.
+    /// When the last report of a lack of disk space expires, on the host's clock.
     lacks_space_until_nanos: AtomicU64,
     next_space_check_nanos: AtomicU64,
 }
 
-/// What the handles of a [`Home`] share, by the factory of their key space.
+/// The state that the handles of a [`Home`] share, indexed by the factory name of their key space.
 #[derive(Default)]
 pub(crate) struct Routes(Mutex<BTreeMap<String, Arc<Shared>>>);
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// A part, and what its call needs besides.
+/// A part of a subscription, and the other data that the part's call needs.
 type Items<T> = Vec<(Part, T)>;
 
 /// The batch that is being gathered for each key `K`.

@@ -1,7 +1,7 @@
 //! Moves each part between two calls: [`Open`] finds a replica for the part, and [`Poll`] follows that replica.
 //!
-//! Invariants: a part's place advances only together with the notices up to that place. A part that has lost its place
-//! is reported as changed, after it has a new place.
+//! Invariants: a part's place in a ring advances only when the notices up to that place are added. A part that has lost
+//! its place is reported as changed, after it has a new place.
 
 use super::batches::Batches;
 use super::part::Part;
@@ -17,11 +17,11 @@ use std::time::Duration;
 
 /// Idle polls end at multiples of this time. Their parts thus return together, and share the next poll.
 const POLL_PERIOD: Duration = Duration::from_secs(2);
-/// What a call may take, besides the wait of a poll.
+/// The time that a call may take, in addition to the wait of a poll.
 const CALL_TIMEOUT: Duration = BARRIER_TIMEOUT.saturating_add(Duration::from_secs(1));
 /// How long a batch gathers parts. It limits the rate of polls for a busy span.
 const GATHER: Duration = Duration::from_millis(5);
-/// What each quiet part adds to that time after a poll with changes, since sending the part again has a cost.
+/// The time that each quiet part adds to `GATHER` after a poll with changes, since sending the part again has a cost.
 const GATHER_PER_QUIET_PART: Duration = Duration::from_micros(20);
 /// The longest pause between two searches for a replica.
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -29,9 +29,11 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// What the subscriptions to a key space share on their host or connection.
 #[derive(Default)]
 pub(crate) struct Followers {
-    /// By whether a search has failed already, so that an unavailable range delays no first search.
+    /// The batches of searches, grouped by whether a search has failed already, so that an unavailable range delays no
+    /// first search.
     opens: Arc<Batches<bool, ()>>,
-    /// By host, and by whether the part has just changed, so that a busy part does not end the poll of quiet parts.
+    /// The batches of polls, grouped by host and by whether the part has just changed, so that a busy part does not end
+    /// the poll of quiet parts.
     polls: Arc<Batches<(HostId, bool), Place>>,
 }
 

@@ -17,7 +17,7 @@ pub(super) struct Inbox(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// Oldest first, so that a busy key delays no other key.
+    /// The notices, oldest first, so that a busy key delays no other key.
     notices: VecDeque<Span>,
     distinct: HashSet<Span>,
     bytes: usize,

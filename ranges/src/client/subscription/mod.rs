@@ -1,7 +1,7 @@
 //! Subscriptions: notices of the keys that may have changed. Nothing is stored or replicated for a subscription.
 //!
-//! Invariant: each write that a linearizable read begun after `subscribe` could miss is followed by a notice that
-//! covers its key, and a linearizable read begun after that notice sees the write.
+//! Invariant: if a linearizable read that begins after `subscribe` could miss a write, a notice that covers the write's
+//! key follows. A linearizable read that begins after the notice sees the write.
 
 mod batches;
 mod follow;

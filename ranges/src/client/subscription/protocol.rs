@@ -13,7 +13,7 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(2_500);
 /// How long a host waits for the read barriers of a call.
 pub(crate) const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
-/// What a span counts besides its bounds.
+/// The bytes that a span counts for, in addition to its bounds.
 const SPAN_BYTES: usize = 128;
 
 /// A point in the ring of one replica. The point means nothing at another replica.

@@ -172,8 +172,8 @@ impl<M: RangeMachine> Ranges<M> {
         loop {
             let visited = self.each_cursor(name, span, Ends::Divide, find).await?;
             let Some(last_found) = visited.iter().rposition(|(.., info)| info.is_some()) else { return Ok(Vec::new()) };
-            // An interrupted creation leaves the cursor only in the first ranges. A loss can look the same, but the
-            // ranges have then checked their keys.
+            // An interrupted creation leaves the cursor only in the first ranges. Lost cursors can look the same, but
+            // after a loss the ranges have checked their keys.
             let mut missing = visited.iter().enumerate().filter(|(_, (.., info))| info.is_none());
             let Some((_, (_, lost, _))) =
                 missing.find(|(at, (_, range, _))| *at < last_found || range.has_checked_keys())
@@ -210,7 +210,7 @@ impl<M: RangeMachine> Ranges<M> {
             let cursor = Cursor::at(&self.router.rpc, group, name).map_err(Error::of_stream)?;
             let result = visit(cursor.clone()).await;
             // The range is read again after the visit. Only later splits inherit what the visit did, and only later
-            // merges take it into account.
+            // merges take the visit into account.
             let (owner, range) = self.describe(rest.start()).await?;
             if owner != group {
                 continue;

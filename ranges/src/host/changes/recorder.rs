@@ -116,7 +116,7 @@ impl Recording {
     fn advance(&mut self, mut readers: Vec<&mut Reader>, room_bytes: &mut usize) {
         let end = self.ring.end();
         for reader in &mut readers {
-            // So the writes of other keys may overflow the ring during a wait.
+            // The waiter skips the writes of other keys, so those writes may overflow the ring during a wait.
             if let Some(waiter) = reader.waiter.take() {
                 reader.place.next = self.waiters.remove(&reader.span, waiter).unwrap_or(end);
             }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const HOST_BYTES_MAX: usize = 32 << 20;
 /// The size of one ring. A ring only has to last from one poll to the next.
 const RING_BYTES_MAX: usize = 4 << 20;
-/// What a write counts besides its keys. Half of a queue may be unused.
+/// The bytes that a write counts for, in addition to its keys. Half of a queue may be unused.
 const WRITE_BYTES: usize = 2 * size_of::<Written>();
 
 pub(super) enum Written {
@@ -19,7 +19,7 @@ pub(super) enum Written {
     Span(Box<Span>),
 }
 
-/// What the rings of a host use.
+/// The memory that the rings of a host use.
 #[derive(Default)]
 pub(super) struct Budget {
     bytes: AtomicUsize,

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// How long all polls of a replica share one read barrier. The time only delays an error or a notice.
 const BARRIER_REUSE: Duration = Duration::from_millis(500);
-/// The serving ranges before a span that are examined. A replica that is behind may hide the owner.
+/// How many serving ranges before a span are examined. A replica that is behind may hide the owner.
 const PRECEDING_MAX: usize = 4;
 /// The event that counts both calls.
 const CALLS: &str = "subscription_calls";

@@ -18,7 +18,7 @@ pub(super) struct WaiterId(u64);
 #[derive(Default)]
 pub(super) struct Waiters {
     by_start: BTreeMap<(Key, WaiterId), (Span, Signal)>,
-    /// How many spans contain the keys from each of these keys to the next.
+    /// For each key in this map, the number of spans that cover the interval up to the next key.
     depths: BTreeMap<Key, usize>,
     /// The number of the write that has woken each waiter.
     woken: BTreeMap<WaiterId, u64>,

@@ -1,4 +1,4 @@
-//! `Driver`: runs the [`Task`]s of a key space on a host, for the host's own handles and for external clients.
+//! `Driver`: runs the [`Task`]s of a key space on a host, both for the host's own handles and for external clients.
 //!
 //! A driver needs only the host's node. So it also works on a host that lacks the key space, or has no store at all.
 

@@ -85,12 +85,12 @@ impl History {
         split
     }
 
-    /// The range has enough requests to split in this tick.
+    /// Records that the range has enough requests in this tick to split.
     pub(super) fn mark_hot(&mut self) {
         self.is_hot = true;
     }
 
-    /// In requests per second.
+    /// The range's load, in requests per second.
     pub(super) fn rate(&self) -> u64 {
         let requests = self.ticks.iter().map(|tick| tick.requests as f64).sum::<f64>();
         (requests / self.ticks.iter().map(|tick| tick.elapsed).sum::<Duration>().as_secs_f64()) as u64

@@ -40,7 +40,7 @@ pub(crate) struct Meter {
 #[derive(Default)]
 struct Counter {
     requests: AtomicU64,
-    /// n - 1.
+    /// The sampling interval n, minus 1.
     mask: AtomicU64,
     keys: Mutex<Vec<Key>>,
 }

@@ -12,8 +12,9 @@ use std::io;
 
 /// The largest encoded output. Sessions keep outputs in memory.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
-/// The sizes of a batch's writes and outputs at which it ends, and what a refusal counts as an output. Its text does
-/// not count, since builds may word it differently. Replicas decide by these, so they must never change.
+/// A batch ends when its writes or its outputs reach these sizes. A refusal counts as an output of a fixed size,
+/// because builds may word its text differently. All replicas must end a batch at the same command, so these constants
+/// must never change.
 const BATCH_WRITTEN_BYTES: u64 = 1 << 20;
 const BATCH_OUTPUT_BYTES: usize = 64 << 10;
 const REFUSAL_BYTES: usize = 256;
@@ -38,7 +39,8 @@ pub(super) fn write<M: RangeMachine>(request: Request<'_>, command: M::Command) 
     Ok(outcome.unwrap_or_else(|error| (Reply::refused(error), Effects::default())))
 }
 
-/// Runs the commands in order, up to one that the range does not own or until their outputs or writes are large.
+/// Runs the commands in order. Stops at a command whose span the range does not own, or once the outputs or writes are
+/// large.
 pub(super) fn write_many<M: RangeMachine>(
     request: Request<'_>,
     commands: Vec<M::Command>,

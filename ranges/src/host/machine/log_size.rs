@@ -3,7 +3,7 @@
 use longboat::Index;
 use std::collections::VecDeque;
 
-/// What a log entry counts besides its command.
+/// The bytes that a log entry counts for, in addition to its command.
 const ENTRY_BYTES: u64 = 64;
 
 /// The log since the replica started, in segments of half of `log_bytes`.
@@ -40,8 +40,8 @@ impl LogSize {
         self.open_after = last;
     }
 
-    /// The index after which the last `bytes_max` of the log are, rounded down to a segment. That can be long, since it
-    /// ends only when a snapshot can begin. The log is compacted through `start`.
+    /// The index at which the last `bytes_max` bytes of the log begin, rounded down to a segment. A segment can be
+    /// long, since it ends only when a snapshot can begin. The log is already compacted through `start`.
     pub(super) fn start_of_last(&mut self, bytes_max: u64, start: Index) -> Index {
         self.segments.retain(|(last, _)| *last > start);
         let mut total = self.open_bytes;

@@ -82,7 +82,8 @@ fn lookup<M: RangeMachine>(request: Request<'_>, query: &[u8]) -> io::Result<Opt
     Ok(Some(rows.finish(answer)?.and_then(|(answer, _)| encode_output(&answer))))
 }
 
-/// Answers the queries in order, up to one that the range does not own or until the answers are large or slow.
+/// Answers the queries in order. Stops at a query whose span the range does not own, or once the answers are large or
+/// slow.
 fn lookup_many<M: RangeMachine>(request: Request<'_>, queries: &[Blob]) -> io::Result<Vec<ItemResult>> {
     let space = &request.replica.space;
     let (mut results, mut bytes, end) = (Vec::new(), 0, space.now() + LOOKUPS_TIME);
@@ -119,7 +120,7 @@ fn page(
     let mut rest = if is_reverse { Some(span.before(own.start())) } else { span.beyond(own) };
     let (mut page, mut rows) = (PageWriter::new(rows_max), 0);
     let _ = range.prefix.visit(store, &span.intersection(own), order, &mut |key, value| {
-        // A scan counts at its rows, because its span may reach far beyond what it reads.
+        // A scan's load is counted at the keys of its rows, because its span may reach far beyond what it reads.
         if rows % ROWS_PER_REQUEST == 0 {
             meter.count_read(key);
         }

@@ -37,7 +37,7 @@ pub(crate) struct Replica<M> {
     group: GroupId,
     shared: Arc<Shared>,
     recorder: Arc<Recorder>,
-    /// `None` until the group's first command or snapshot. Its size is not kept current.
+    /// `None` until the group's first command or snapshot. The size in this field is not kept current.
     range: Option<StoredRange>,
     published: Option<RangeDescriptor>,
     progress: Progress,
@@ -46,7 +46,7 @@ pub(crate) struct Replica<M> {
     log: LogSize,
     /// No reply through this index is stored.
     forgotten: Index,
-    /// The index at which it last told [`rest`] that it is active.
+    /// The index at which the replica last reported its activity to [`rest`].
     active_at: Index,
     machine: PhantomData<fn() -> M>,
 }
@@ -174,7 +174,7 @@ impl<M: RangeMachine> Replica<M> {
         Ok(StoredRange::read(self.space.storage.latest(), self.group)?.and_then(|range| range.size))
     }
 
-    /// The last measurement plus the writes since, unless those include a span deletion.
+    /// The last measurement plus the later writes, unless those writes include a span deletion.
     fn estimate_size(&self) -> io::Result<u64> {
         let split_bytes = self.space.limits.split_bytes;
         let Some(size) = self.measured_size()? else { return Ok(split_bytes) };
@@ -212,7 +212,7 @@ impl<M: RangeMachine> Replica<M> {
         Ok(reply)
     }
 
-    /// The first entry of a group, which no session or change stream precedes.
+    /// Applies the first entry of a group. No session or change stream precedes this entry.
     fn create(&mut self, descriptor: Descriptor) -> io::Result<Reply> {
         let (space, storage) = (self.space.name.clone(), &self.space.storage);
         let (prefix, size) = (storage.new_prefix(), Some(Size::default()));
@@ -222,8 +222,8 @@ impl<M: RangeMachine> Replica<M> {
         Ok(Reply::DEFAULT)
     }
 
-    /// Keeps between half of `log_bytes` and all of it in the log. The engine keeps more for a follower that needs it,
-    /// up to the size of the range.
+    /// Keeps between half of `log_bytes` and all of `log_bytes` in the log. The engine keeps more for a follower that
+    /// needs the entries, up to the size of the range.
     fn retain_log(&mut self, entry_bytes: usize) -> io::Result<()> {
         self.log.add_entry(entry_bytes);
         let Some(through) = self.log.due(self.space.limits.log_bytes / 2) else { return Ok(()) };
@@ -287,7 +287,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
             outputs.push(Postcard(self.apply(index, operation, is_watched)?));
             self.retain_log(bytes.len())?;
         }
-        // More often than a snapshot is worth it, so that few entries follow the last note.
+        // Activity is reported more often than a snapshot is worthwhile, so that few entries follow the last report.
         if self.progress.applied.0 >= self.active_at.0 + rest::ENTRIES_MIN / 4 {
             self.note_active();
         }
@@ -347,7 +347,7 @@ impl<M: RangeMachine> DiskMachine for Replica<M> {
         self.published.as_ref()
     }
 
-    /// Hosts of different builds compare this, so neither the function nor its input may ever change.
+    /// Hosts of different builds compare this hash, so neither the function nor its input may ever change.
     fn state_hash(&self) -> Option<u64> {
         let (StoredRange { descriptor, prefix, .. }, mut hasher) = (self.range.as_ref()?, SipHasher13::new());
         hasher.write(&encode(descriptor));

@@ -45,7 +45,7 @@ impl Shared {
         *self.mark.lock() = Position { tenure: u64::MAX, index: u64::MAX };
     }
 
-    /// Starts the mark at a stored state, whose earlier commands may have raised it.
+    /// Starts the mark at the position of a stored state, because that state's commands may have raised the mark.
     pub(super) fn start_mark(&self, range: Option<&StoredRange>, applied: Index) {
         *self.mark.lock() = range.map_or_else(Position::default, |range| position(range, applied));
     }

@@ -14,13 +14,13 @@ use std::io::{self, Read, Write};
 const PART_BYTES: usize = 256 << 10;
 /// The rows that a recovery holds in memory, and so the size of the files that it ingests.
 const LOAD_BYTES: usize = 16 << 20;
-/// What a row in memory counts besides its key and value.
+/// The bytes that a row in memory counts for, in addition to its key and value.
 const ROW_BYTES: usize = 64;
 
 /// A range at one index, and how much of it has been saved.
 pub(crate) struct View {
     store: Box<dyn ReadStore>,
-    /// `None` once it is written.
+    /// `None` once the header is written.
     header: Option<Vec<u8>>,
     /// `None` for a group that has applied nothing.
     rest: Option<(Prefix, Span)>,
@@ -56,7 +56,7 @@ impl View {
     }
 }
 
-/// Durably replaces the state of `group`, and returns it.
+/// Durably replaces the state of `group`, and returns the new state.
 pub(super) fn recover(
     space: &Space,
     group: GroupId,
@@ -64,7 +64,7 @@ pub(super) fn recover(
 ) -> io::Result<Option<(StoredRange, Progress)>> {
     let state = read_header(input, &space.name)?.map(|Header { space: name, descriptor, applied }| {
         let (storage, prefix) = (&space.storage, space.storage.new_prefix());
-        // If the rows cannot be discarded now, the next opening does it.
+        // If the rows cannot be discarded now, they are discarded when the store next opens.
         let bytes = load(storage, prefix, &descriptor.span, input).inspect_err(|_| drop(storage.discard(prefix)))?;
         let range = StoredRange { space: name, descriptor, prefix, size: Some(Size { bytes, written: 0 }) };
         io::Result::Ok((range, Progress { applied, written: 0 }))

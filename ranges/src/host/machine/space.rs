@@ -46,7 +46,8 @@ pub(crate) struct Space {
     pub(super) recorders: Arc<Recorders>,
     pub(crate) events: Arc<EventCounts>,
     host: Weak<HostShared>,
-    /// The stored replicas of which the `placement` file had no record when the host opened, as after its loss.
+    /// The stored replicas that the `placement` file did not list when the host opened, for example because the file
+    /// was lost.
     unrecorded: BTreeSet<GroupId>,
     open: Mutex<BTreeMap<GroupId, Local>>,
     held_until: Mutex<Duration>,
@@ -54,13 +55,14 @@ pub(crate) struct Space {
     pub(crate) resized: Notes<GroupId>,
     /// The replicas that may have become small enough to merge.
     pub(crate) shrunk: Notes<GroupId>,
-    /// The replicas that have started, or have applied entries that a snapshot would save them from replaying.
+    /// The replicas that have started, or have applied entries that a restart would replay unless a snapshot is taken.
     pub(crate) written: Notes<GroupId>,
     /// The replicas that have left [`State::Serving`].
     pub(crate) unsettled: Notes<GroupId>,
 }
 
-/// What a replica has applied. It only schedules work: during a recovery, it may never have been committed.
+/// What a replica has applied. Use this state only to schedule work: during a recovery, the state may never have been
+/// committed.
 #[derive(Clone)]
 pub(crate) struct Local {
     pub(crate) state: State,
@@ -86,7 +88,7 @@ impl Space {
         let mut unrecorded = BTreeSet::from_iter(
             storage.directory().keys().filter(|(space, ..)| space == name).map(|(.., group)| *group),
         );
-        // A crash may have lost all its rows, which its log then restores.
+        // A crash may have lost all rows of the first group. The group's log then restores them.
         unrecorded.insert(first_group(name));
         unrecorded.retain(|group| host.upgrade().is_some_and(|host| is_unrecorded(host, *group)));
         Self {
@@ -109,7 +111,7 @@ impl Space {
         }
     }
 
-    /// Whether the group is a range of this key space, although the engine has no record of that.
+    /// Whether the group is a range of this key space, although the engine has no record of the group's key space.
     pub(crate) fn adopts(&self, group: GroupId) -> bool {
         self.unrecorded.contains(&group)
     }
@@ -171,7 +173,7 @@ impl Space {
         self.resized.add(group);
     }
 
-    /// Keeps the group's range from merging by itself for `merge_delay`, if it is of this key space.
+    /// Keeps the group's range from merging by itself for `merge_delay`, if the group belongs to this key space.
     pub(crate) fn postpone_merges(&self, group: GroupId) {
         let now = self.now();
         self.open.lock().entry(group).and_modify(|local| local.busy_at = now);
@@ -208,8 +210,8 @@ impl Space {
         replica.enqueue_snapshot(options, replica.deadline_after(SNAPSHOT_TIMEOUT)).is_ok()
     }
 
-    /// Stops a replica whose rows are corrupt, so that the others answer and the controller replaces it. One that its
-    /// group cannot spare goes on serving its other rows.
+    /// Stops a replica whose rows are corrupt, so that the other replicas answer and the controller replaces it. A
+    /// replica that its group cannot spare goes on serving its other rows.
     pub(super) fn lookup_failed(&self, group: GroupId, error: &io::Error) {
         let Some(host) = self.host.upgrade().filter(|_| error.kind() == io::ErrorKind::InvalidData) else { return };
         let Some(replica) = host.group(group) else { return };

@@ -24,7 +24,7 @@ const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Terms {
-    /// The only group that may be the source. Any other group at that key began after this group had merged.
+    /// The only group that may be the source. Any other group at that key began after the named group had merged.
     pub(crate) source: Option<GroupId>,
     pub(crate) bytes_max: u64,
     pub(crate) needs_calm: bool,
@@ -236,7 +236,7 @@ impl<M: RangeMachine> Driver<M> {
         lagging.map_or(Ok(()), |(cursor, _)| Err(Obstacle::WatchLags(cursor.name.clone())))
     }
 
-    /// Ends the merge of a target that has had this descriptor. The merge is aborted unless it was already decided.
+    /// Ends the merge that the descriptor `target` shows. The merge is aborted unless it was already decided.
     pub(super) async fn conclude(&self, target: &Descriptor, timeout: Duration) -> Result<()> {
         let decided = match target.state() {
             State::Reserved(merge) => self.step(merge.target, Step::Abort((**merge).clone()), timeout).await?,

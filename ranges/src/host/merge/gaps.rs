@@ -50,7 +50,7 @@ impl<M: RangeMachine> Driver<M> {
             let ids = cluster.allocate_group_ids(1, deadline.remaining()).await.map_err(Error::of_cluster)?;
             let first = Entry::new(&Operation::FixStart(gap.start().to_vec()))?;
             let new = NewGroup::new(ids[0], &self.ranges.router.factory, hosts.iter().copied());
-            // No silent host can have a group with a new ID.
+            // The ID is new, so no unreachable host can have this group.
             let new = new.first_command::<OnDisk<Replica<M>>>(&first).unreachable_hosts_max(usize::MAX);
             cluster.create_group(new, deadline.remaining()).await.map_err(Error::of_placement)?;
         }

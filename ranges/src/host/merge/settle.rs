@@ -133,7 +133,7 @@ impl<M: RangeMachine> Settler<M> {
         Ok(())
     }
 
-    /// Deletes the incarnation in which the group was read to be sealed.
+    /// Deletes the group, but only in the epoch in which it was read as sealed.
     async fn delete(&self, group: GroupId, sealed: &Descriptor, lock_timeout: Duration) -> Result<()> {
         let node = &self.driver.node;
         let Some(own) = node.host().hosted_replica(group).filter(|own| own.epoch == sealed.standing.epoch) else {

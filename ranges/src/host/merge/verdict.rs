@@ -35,7 +35,7 @@ struct View<'a>(Vec<Member<'a>>);
 /// view.
 pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>, unix_micros: u64) -> Vec<(GroupId, Verdict)> {
     let view = View::of(ranges);
-    // A stale replica of any range may claim keys whose owner was lost, so no rival in the view shows whom to outrank.
+    // A stale replica of any range may claim keys whose owner was lost, so the view may not show the tenure to exceed.
     // The date also outranks a lost range that only a backup still has, since merges raise a tenure more slowly.
     let tenure = ranges.values().map(Descriptor::highest_tenure).fold(CHECKED_TENURE + unix_micros, u64::max);
     // Only the check of the left neighbour can revive these ranges. A frozen range may be about to retire.
@@ -129,8 +129,8 @@ impl<'a> View<'a> {
         let before = Target::Before(Some(own.range.span.start().to_vec()));
         let succeeds = |other: &Member<'_>| {
             let (range, state) = (other.range, other.range.state());
-            // A range that has absorbed the target has a generation past the target's Reserve and decision, whether or
-            // not that range serves now.
+            // A range that has absorbed the target has a generation higher than the target's generation after Reserve
+            // and the decision, whether or not that range serves now.
             let is_later = state.claims() && range.generation > merge.target_version.generation + 2;
             (is_later || state.published().serves()) && before.is_in(&range.span)
         };

@@ -1,8 +1,8 @@
 //! Reads the descriptors of a key space as of one moment, by reading all groups until two passes are equal.
 //!
 //! Invariant: a group is left out only if it is sealed, the catalog records its deletion, or every host denies having
-//! it. The catalog speaks for the hosts that do not answer. A recovery makes the catalog list the ranges of those hosts
-//! before any range starts a check.
+//! it. The catalog's list stands in for the hosts that do not answer. A recovery makes the catalog list the ranges of
+//! those hosts before any range starts a check.
 
 use crate::host::driver::Driver;
 use crate::host::machine::Space;
@@ -32,7 +32,7 @@ const HOLD: Duration = Duration::from_secs(1);
 /// Each group's descriptor, or `None` for a group that may exist but has no running replica.
 type Pass = BTreeMap<GroupId, Option<Descriptor>>;
 
-/// Asks a host for the groups of a key space that it has any state of.
+/// Asks a host for every group of a key space that has any state on that host.
 #[derive(Serialize, Deserialize)]
 struct ListRanges {
     space: String,

@@ -141,7 +141,7 @@ impl Earlier {
         if self.is_paced && change >= split_bytes {
             return Some(Measured::Unchanged { bytes });
         }
-        // A size that was stored before a restart, or came with a snapshot, lacks its middle.
+        // A size that was stored before a restart, or came with a snapshot, does not include the range's middle key.
         if bytes > split_bytes && self.oversized != Some(generation) {
             return None;
         }
@@ -149,7 +149,7 @@ impl Earlier {
         if change <= room.clamp(bytes / 8, bytes / 2) {
             return Some(Measured::Unchanged { bytes });
         }
-        // From half of the limit on, the scan for the split is near.
+        // Once the range reaches half of the limit, the scan for its split will soon follow.
         let has_doubled = change > bytes && (bytes.saturating_add(change) <= split_bytes / 2 || bytes > split_bytes);
         let is_urgent = has_doubled || change > room.saturating_add(split_bytes / 8);
         let has_paused =

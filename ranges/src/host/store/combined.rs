@@ -37,7 +37,7 @@ struct Shared<S> {
     writing: Mutex<()>,
     /// Never locked during I/O.
     held: Mutex<Held>,
-    /// Wakes the thread.
+    /// Wakes the writing thread.
     changed: Condvar,
 }
 

@@ -1,4 +1,4 @@
-//! A host's storage: an ordered store, and the layout of its replicas in it.
+//! A host's storage: an ordered store, and the layout of its replicas in that store.
 //!
 //! The stores implement [`Store`](crate::model::store::Store). Nothing in this directory knows commands or other
 //! hosts.

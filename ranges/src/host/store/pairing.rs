@@ -4,7 +4,8 @@
 //! The store records its host's store ID, and counts its openings and the new epochs of its ranges. A marker file in
 //! the data directory has the same count. Whatever a crash leaves behind passes the check.
 //!
-//! Invariant: a copy that passes has an earlier state of each range's present history, which the engine can continue.
+//! Invariant: a copy that passes the check has an earlier state of each range's present history. The engine can
+//! continue from that state.
 
 use super::replicas::parse;
 use crate::model::codec::encode;

@@ -127,8 +127,8 @@ impl Switch {
 
 impl Storage {
     /// Opens the storage, and deletes the replicas for which `is_known` is false. A restore leaves such replicas
-    /// behind. An unknown child is kept if its parent will replay the split, which a parent that `is_replaced` does not
-    /// do.
+    /// behind. An unknown child is kept if its parent will replay the split. A parent for which `is_replaced` is true
+    /// replays no split.
     pub(crate) fn open(
         store: Arc<dyn Store>,
         pairing: Pairing,

@@ -43,7 +43,7 @@ pub(crate) struct Rocks {
     wal: Mutex<Wal>,
     listing: Arc<damage::Files>,
     options: Options,
-    /// The directory for files that are about to be ingested.
+    /// The directory for files that wait to be ingested.
     incoming: PathBuf,
     files: AtomicU64,
     file_sizes: Mutex<FileSizes>,

@@ -26,7 +26,7 @@ const UNBOUND_DEFAULTS: &str = concat!(
     "allow_fallocate=false;",
     // Nested span deletions in a memtable need memory quadratic in their number.
     "memtable_max_range_deletions=128;",
-    // A large row begins a new block, so that a read of the small rows before it does not load it.
+    // A large row begins a new block, so that a read of the small rows before it does not load the large row.
     "block_based_table_factory={block_size_deviation=99}",
 );
 

@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 
 /// A mutation begins with its kind and the lengths of its two fields.
 const HEAD_BYTES: usize = 1 + 2 * size_of::<u32>();
-/// What the next small batch will overwrite. Its writer would otherwise wait for that memory when it releases its lock.
+/// The bytes to prefetch, which the next small batch will overwrite. That batch's writer would otherwise wait for that
+/// memory when it releases its lock.
 const PREFETCH_BYTES: usize = 512;
-/// The most deleted rows of a batch that are read to estimate the size of all.
+/// The most deleted rows of a batch that are read to estimate the size of all its deleted rows.
 const SAMPLES_MAX: usize = 4;
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
@@ -31,20 +32,20 @@ pub(crate) struct Batch(#[serde(with = "blob")] Vec<u8>);
 pub(crate) struct Deletions {
     /// From the first key to the last.
     pub(crate) span: Span,
-    /// The estimated size of the rows that it deletes one by one.
+    /// The estimated size of the rows that the batch deletes one by one.
     pub(crate) row_bytes: u64,
-    /// Whether it also deletes whole spans, whose size is unknown.
+    /// Whether the batch also deletes whole spans, whose size is unknown.
     pub(crate) has_spans: bool,
 }
 
 impl<'a> Mutation<'a> {
-    /// The first key that it changes.
+    /// The first key that the mutation changes.
     pub(crate) fn key(self) -> &'a [u8] {
         let (Self::Put(key, _) | Self::Delete(key) | Self::DeleteSpan(key, _)) = self;
         key
     }
 
-    /// Its size in a batch.
+    /// The mutation's size in a batch.
     pub(crate) fn bytes(self) -> usize {
         match self {
             Self::Put(first, second) | Self::DeleteSpan(first, second) => HEAD_BYTES + first.len() + second.len(),
@@ -52,7 +53,7 @@ impl<'a> Mutation<'a> {
         }
     }
 
-    /// The value of that key afterwards.
+    /// The value of the mutation's key after the mutation.
     pub(crate) fn value(self) -> Option<&'a [u8]> {
         if let Self::Put(_, value) = self { Some(value) } else { None }
     }
@@ -77,7 +78,7 @@ impl Batch {
         self.push(DELETE, key, &[]);
     }
 
-    /// Puts a value, or deletes the key if there is none.
+    /// Puts a value, or deletes the key if `value` is `None`.
     pub(crate) fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
         match value {
             Some(value) => self.put(key, value),
@@ -104,7 +105,7 @@ impl Batch {
         prefetch_range(self.0.as_ptr_range().end.addr(), PREFETCH_BYTES);
     }
 
-    /// Its size, which is also the offset of the next mutation.
+    /// The batch's size, which is also the offset of the next mutation.
     pub(crate) fn bytes(&self) -> usize {
         self.0.len()
     }
@@ -117,13 +118,13 @@ impl Batch {
         self.iter_from(0).map(|(_, mutation)| mutation)
     }
 
-    /// The mutations from the one at `offset` on, each with its offset.
+    /// The mutations from `offset` on, each with its offset.
     pub(crate) fn iter_from(&self, offset: usize) -> impl Iterator<Item = (usize, Mutation<'_>)> {
         let mut rest = &self.0[offset..];
         std::iter::from_fn(move || Some((self.0.len() - rest.len(), take(&mut rest)?)))
     }
 
-    /// Describes its deletions, if it has any, before it is written to `store`.
+    /// Describes the batch's deletions, if it has any. Call this before the batch is written to `store`.
     pub(crate) fn deletions(&self, store: &dyn ReadStore) -> Option<Deletions> {
         let span = self.deleted_spans().reduce(|all, next| all.hull(&next))?;
         let keys = Vec::from_iter(self.iter().filter(|it| matches!(it, Mutation::Delete(_))).map(Mutation::key));
@@ -138,7 +139,7 @@ impl Batch {
         self.iter().any(|mutation| matches!(mutation, Mutation::DeleteSpan(..)))
     }
 
-    /// The keys that it deletes.
+    /// The keys that the batch deletes.
     pub(crate) fn deleted_spans(&self) -> impl Iterator<Item = Span> {
         let deleted = |mutation| match mutation {
             Mutation::Put(..) => None,

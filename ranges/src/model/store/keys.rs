@@ -23,7 +23,7 @@ fn key(table: u8, number: u64, rest: &[u8]) -> Key {
     key
 }
 
-/// The row of the batch with this number. It is in the owner's table.
+/// The row of the batch with this number. The row is in the same table as the record of the store's owner.
 pub(crate) fn batch(number: u64) -> Key {
     key(OWNER[0], number, &[])
 }
@@ -65,7 +65,7 @@ pub(crate) fn data() -> Span {
     Span::prefix([DATA])
 }
 
-/// What precedes the keys of a replica. It is local to the host, and never reused.
+/// The bytes that precede a replica's keys in the store. A prefix is local to the host, and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Prefix(pub(crate) u64);
 

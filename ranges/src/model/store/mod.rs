@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
-/// The bytes of their keys and values.
+/// The total size of the rows' keys and values.
 pub(crate) fn size_of_rows(rows: &[Row]) -> u64 {
     rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
 }
@@ -24,14 +24,14 @@ pub(crate) fn size_of_rows(rows: &[Row]) -> u64 {
 /// The rows of a scan. An error is the last item.
 pub(crate) type RowIter<'a> = Box<dyn Iterator<Item = io::Result<Row>> + 'a>;
 
-/// Gets the key and value of each row of a scan, until it breaks.
+/// Receives the key and value of each row of a scan, until the visitor returns `Break`.
 pub(crate) type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     Ascending,
     Descending,
-    /// Ascending, and the rows are not worth caching.
+    /// Ascending order, for a scan in which the rows are not worth caching.
     Bulk,
 }
 
@@ -53,7 +53,7 @@ pub(crate) trait ReadStore: Send + Sync {
     }
 }
 
-/// An ordered store. After a crash it has all synced batches, and a prefix of the others.
+/// An ordered store. After a crash it has all synced batches, and a prefix of the unsynced batches.
 pub(crate) trait Store: ReadStore {
     /// The state at this moment.
     fn view(self: Arc<Self>) -> Box<dyn ReadStore>;
@@ -66,7 +66,8 @@ pub(crate) trait Store: ReadStore {
         self.write(mutations.iter().copied().collect())
     }
 
-    /// Adds many ascending rows whose keys were never used. A crash may keep them although it loses earlier batches.
+    /// Adds many ascending rows whose keys were never used. A crash may keep these rows although it loses earlier
+    /// batches.
     fn ingest(&self, rows: Vec<Row>) -> io::Result<()> {
         self.write(Batch::of_rows(rows))
     }
@@ -74,7 +75,7 @@ pub(crate) trait Store: ReadStore {
     fn sync(&self) -> io::Result<()>;
 
     /// Takes one or more of the first `spans`, which are ordered by their start, and frees the space of their deleted
-    /// rows. Returns their keys if that may have failed. May take long.
+    /// rows. Returns their keys if the compaction may have failed. May take long.
     fn reclaim(&self, spans: &mut VecDeque<Span>) -> Result<(), Span> {
         spans.clear();
         Ok(())

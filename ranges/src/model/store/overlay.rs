@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 /// A key and its new value. `None` is a deletion.
 pub(crate) type Written = (Vec<u8>, Option<Vec<u8>>);
 
-/// Rows that hide stored ones. They do not change during a scan.
+/// Rows that hide stored rows. An overlay does not change during a scan.
 pub(crate) trait Overlay {
     /// The row that a scan of `span` meets first.
     fn first(&self, span: &Span, order: Order) -> Option<Written>;
@@ -56,7 +56,8 @@ pub(crate) fn visit_overlaid(
     visitor: &mut Visitor<'_>,
 ) -> io::Result<ControlFlow<()>> {
     let (mut next, is_descending) = (writes.first(span, order), order == Order::Descending);
-    // Visits the writes up to a stored row, and then the row unless they hide it. `None` is the end.
+    // Visits the writes up to a stored row, and then the stored row unless a write hides it. `None` stands for the end
+    // of the scan.
     let mut visit_through = |row: Option<(&[u8], &[u8])>| {
         let is_due =
             move |key: &[u8]| row.is_none_or(|(other, _)| if is_descending { key >= other } else { key <= other });

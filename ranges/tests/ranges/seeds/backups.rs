@@ -1,4 +1,5 @@
-//! Backs up the cluster. A complete backup must have every key once, and is checked as a read that began with it.
+//! Backs up the cluster. A complete backup must have every key once, and is checked as a read that began when the
+//! backup began.
 
 use super::checker::Contents;
 use super::workload::Workload;

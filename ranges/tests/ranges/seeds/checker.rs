@@ -1,4 +1,5 @@
-//! Checks that the history of each key is that of one list, to which each write appends a number of its own.
+//! Checks that the history of each key is the history of a single list, to which each write appends a number of its
+//! own.
 //!
 //! What a restore or a recovery may take from a key is known only afterwards. So requests are recorded, and checked
 //! when the key's history ends. Times are in nanoseconds.
@@ -27,11 +28,12 @@ pub(super) enum Outcome {
 /// What a key's history begins with.
 #[derive(Debug)]
 pub(super) enum Start {
-    /// This list. Earlier writes that it lacks are undone.
+    /// The history begins with exactly this list. Earlier writes that the list lacks are undone.
     Exactly(Vec<u64>),
-    /// This list, and perhaps more of the earlier writes.
+    /// The history begins with this list, and perhaps more of the earlier writes.
     AtLeast(Vec<u64>),
-    /// Any of the earlier writes. A survivor's log may even have those that were denied.
+    /// The history may begin with any of the earlier writes. A survivor's log may even have the writes that were
+    /// denied.
     Anything,
 }
 
@@ -47,7 +49,7 @@ struct Key {
     start: Start,
     /// Only the requests that began at this time or later belong to the history.
     since: u64,
-    /// In the order of their ends.
+    /// The requests, in the order in which they ended.
     requests: Vec<Request>,
 }
 

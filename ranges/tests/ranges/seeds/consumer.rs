@@ -16,12 +16,13 @@ const ACK_NANOS: u64 = 20 * MILLI;
 /// A watch that no restore or recovery has disturbed.
 pub(super) struct Subscription {
     watched: Watched,
-    /// The writes with higher numbers began after its creation.
+    /// The writes with higher numbers began after the watch's creation.
     last_item: u64,
 }
 
 impl Subscription {
-    /// Describes a key of which it has yet to see some items. Panics unless it has seen the others in their order.
+    /// Describes a key for which the watch has yet to deliver some items. Panics unless it has delivered the other
+    /// items in order.
     pub(super) fn lacks(&self, contents: &Contents) -> Option<String> {
         let expected = contents.iter().enumerate().map(|(number, list)| {
             let first = self.watched.lists().get(&key(number)).and_then(|seen| seen.first());
@@ -51,7 +52,7 @@ impl Workload {
         !self.is_finished.get() && (self.subscription.borrow().is_some() || self.undisturbed_since.get().is_none())
     }
 
-    /// Removes the earlier watches, which a backup may have brought back. The new one has another name, because a
+    /// Removes the earlier watches, which a backup may have brought back. The new watch has another name, because a
     /// removal that has timed out may still take effect.
     async fn subscribe(&self, names: &mut Vec<String>) -> Option<()> {
         let since = self.undisturbed_since.get();

@@ -17,7 +17,7 @@ use std::rc::Rc;
 const UNDONE_NANOS: u64 = 400 * MILLI;
 
 impl Workload {
-    /// Returns the hosts whose directories it has emptied.
+    /// Returns the hosts whose directories the episode has emptied.
     pub(super) async fn run_episode(&self, episode: Episode) -> BTreeSet<HostId> {
         self.sim.say(format!("-- {episode:?} --"));
         self.busy_since.set(self.now());
@@ -55,7 +55,7 @@ impl Workload {
         self.end_disturbance("restores").await;
     }
 
-    /// Deletes a range, and any that are in the way, and restores at two hosts at once.
+    /// Deletes a range, and any ranges that are in the way, and restores at two hosts at once.
     async fn delete_and_restore(&self) {
         let saved = self.outdated_backup().await;
         let losses = Losses::begin(self, Some(&saved));
@@ -74,7 +74,8 @@ impl Workload {
         self.end_disturbance("online restores").await;
     }
 
-    /// Restores the ranges that are deleted. Returns a range that has some of their keys, if that prevents it.
+    /// Restores the ranges that are deleted. Returns a range that has some of their keys, if such a range prevents the
+    /// restore.
     async fn restore_all(&self, saved: &Saved, losses: &Losses<'_>) -> Option<GroupId> {
         let mut options = OnlineRestoreOptions::default();
         loop {
@@ -144,7 +145,7 @@ impl Workload {
         self.now()
     }
 
-    /// Returns once every key is served again, and checks them.
+    /// Returns once every key is served again, and checks the keys.
     async fn end_disturbance(&self, event: &'static str) {
         self.look_at_owners();
         let before = self.owners.borrow().ranges.clone();

@@ -40,7 +40,8 @@ pub(super) struct Losses<'a> {
     restorable: RefCell<BTreeSet<GroupId>>,
     /// The keys that a retired range has had during a restore.
     revivable: RefCell<BTreeSet<usize>>,
-    /// The keys that another range had when theirs was to be restored. The restored one yields them.
+    /// The keys that another range owned when their original range was about to be restored. The restored range gives
+    /// up these keys.
     owned: RefCell<BTreeSet<usize>>,
 }
 
@@ -51,7 +52,7 @@ impl<'a> Losses<'a> {
         Self { workload, saved, began: workload.begin_disturbance(), is_recent, by_key, restorable, revivable, owned }
     }
 
-    /// Deletes a range. It may split or merge meanwhile.
+    /// Deletes a range. The range may split or merge meanwhile.
     pub(super) async fn delete(&self, group: GroupId) {
         let claimed = || {
             self.workload.look_at_owners();
@@ -71,7 +72,8 @@ impl<'a> Losses<'a> {
         self.workload.owners.borrow_mut().end(group);
     }
 
-    /// Tries the deletion with a version, while the range is asked to take over its neighbour. It must not do both.
+    /// Tries the deletion with a version, while the range is asked to take over its neighbour. The deletion and the
+    /// merge must not both succeed.
     async fn delete_as_seen(&self, group: GroupId) -> Option<()> {
         let workload = self.workload;
         let seen = workload.owners.borrow().ranges.get(&group)?.clone();
@@ -93,7 +95,7 @@ impl<'a> Losses<'a> {
         Some(())
     }
 
-    /// Rolls a range back. Returns false if that is refused, in which case no key may lose anything.
+    /// Rolls a range back. Returns false if the rollback is refused, in which case no key may lose anything.
     pub(super) async fn roll_back(&self, saved: &Saved, group: GroupId) -> bool {
         self.expect_restore(group);
         let Some(appeared) = self.workload.sim.roll_back_range(&saved.backup, group).await else { return false };

@@ -1,7 +1,7 @@
 //! Follows the latest descriptor of each range in the hosts' memory, and checks that no two ranges serve one key.
 //!
-//! Invariant: a replica is read once more after its host has stopped, so a step is seen no later than those that it
-//! permits.
+//! Invariant: a replica is read once more after its host has stopped, so a step is seen no later than the later steps
+//! that it permits.
 
 use super::checker::KEYS;
 use super::workload::Workload;
@@ -57,7 +57,7 @@ impl Owners {
         self.replicas.values().flatten().any(|replica| replica.group == group && replica.descriptor().is_some())
     }
 
-    /// Records that the group's present incarnation is deleted or gone.
+    /// Records that the group is deleted or gone in its current epoch.
     pub(super) fn end(&mut self, group: GroupId) {
         if let Some(range) = self.ranges.get_mut(&group) {
             (range.generation, range.state) = (u64::MAX, RangeState::Retired);
@@ -80,7 +80,7 @@ impl Owners {
         })
     }
 
-    /// A child starts before its parent publishes the split, and is itself proof of it.
+    /// A child starts before its parent publishes the split, and is itself proof of the split.
     fn note_child(&mut self, child: &GroupShared, start: &[u8], generation: u64) -> Option<Event> {
         let parent = self.ranges.get_mut(&child.lineage().parent()?.parent)?;
         (parent.generation < generation && parent.span.contains(start)).then(|| {
@@ -116,7 +116,7 @@ impl Workload {
                 owners.replicas.insert(host.shared.config.host, running);
             }
         }
-        // A host lists them in any order, and a child must find its parent.
+        // A host lists its replicas in any order, and a child must find its parent.
         replicas.sort_by_key(|replica| (replica.descriptor().map(|it| it.generation), replica.group));
         for replica in replicas {
             match owners.note(&replica) {

@@ -30,10 +30,11 @@ pub(super) struct Workload {
     pub(super) subscription: RefCell<Option<Subscription>>,
     /// The complete backups of the living timeline, oldest first.
     pub(super) backups: RefCell<Vec<Rc<Saved>>>,
-    /// When the last restore or recovery has ended. `None` during one.
+    /// When the last restore or recovery has ended. `None` during a restore or a recovery.
     pub(super) undisturbed_since: Cell<Option<u64>>,
     pub(super) is_finished: Cell<bool>,
-    /// Instead of the consumer's watch there is one without a consumer, which the hosts' limit expires.
+    /// Whether the run has a watch without a consumer, instead of the consumer's watch. The hosts' limit makes that
+    /// watch expire.
     has_abandoned_watch: bool,
 }
 

@@ -5,12 +5,12 @@ use crate::limits::REPLACED_BYTES_MAX;
 use crate::machine::{CONFLICTS, Cell, Locks, Stamp, Write};
 use longboat_ranges::{Abort, Bytes, Rows};
 
-/// The size at which a conflict lists no further locks. Outputs are replicated, so it must never change.
+/// The size at which a conflict lists no further locks. Outputs are replicated, so this limit must never change.
 const LISTED_BYTES: usize = 64 << 10;
-/// What a listed lock counts besides its keys.
+/// The bytes that a listed lock counts for, in addition to its keys.
 const LOCK_BYTES: usize = 24;
 
-/// Returns the cell of each write if all are unlocked and the stamps hold, or else the command's output.
+/// Returns the cell of each write if all cells are unlocked and the stamps hold, or else the command's output.
 pub(super) fn admit(rows: &Rows<'_>, writes: &[Write], stamps: &[Stamp]) -> Result<Result<Vec<Cell>, Output>, Abort> {
     let mut cells = Vec::with_capacity(writes.len());
     let mut locks = Locks::new();

@@ -1,4 +1,4 @@
-//! `Expire`: deletes keys whose deadline a query has found passed.
+//! `Expire`: deletes the keys that a query has found to be past their deadline.
 //!
 //! A key exists until this command deletes it. So clocks choose when a key expires, but never make two readers
 //! disagree.

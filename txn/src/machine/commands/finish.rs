@@ -1,4 +1,5 @@
-//! `Finish`: applies or drops the locks of a transaction whose outcome is known. It may be repeated or delayed.
+//! `Finish`: applies or drops the locks of a transaction whose outcome is known. The command may be repeated or
+//! delayed.
 
 use super::Output;
 use crate::machine::{Cell, RESOLVED_LOCKS, TxnId};
@@ -10,7 +11,7 @@ pub(crate) struct Finish {
     pub(crate) id: TxnId,
     pub(crate) keys: Vec<Bytes>,
     pub(crate) commits: bool,
-    /// Whether the transaction's own client sends it. Only the metrics differ.
+    /// Whether the transaction's own client sends this command. Only the metrics differ.
     pub(crate) is_own: bool,
 }
 

@@ -62,7 +62,8 @@ impl Command {
         }
     }
 
-    /// Only new values need space. The later steps must go on whatever they write, or locks would stay.
+    /// Only new values need space. The later steps of a transaction must run even on a full disk, or its locks would
+    /// stay.
     pub(super) fn frees_space(&self) -> bool {
         match self {
             Self::Commit(Commit { writes, .. }) | Self::Prepare(Prepare { writes, .. }) => {

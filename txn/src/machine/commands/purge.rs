@@ -1,4 +1,4 @@
-//! `Purge`: deletes the record of a commit. It is sent only after every key of the record has been finished.
+//! `Purge`: deletes the record of a commit. The command is sent only after every key of the record has been finished.
 
 use super::Output;
 use crate::machine::{Cell, TxnId};

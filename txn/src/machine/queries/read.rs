@@ -1,6 +1,7 @@
 //! `Read`: tests earlier reads and reads further keys, at one moment of one range.
 //!
-//! Invariant: a read never passes a lock or an expired key. It ends there, and reports the obstacles of its page.
+//! Invariant: a read never passes a lock or an expired key. The read ends at such a key, and reports the obstacles of
+//! its page.
 
 use super::{PAGE_BYTES, PAGE_ROWS};
 use crate::machine::{Cell, Date, Head, Obstacles, Stamp, TxnId, hull, successor};

@@ -43,7 +43,8 @@ impl Swept {
 
     fn visit(&mut self, key: &Bytes, cell: &Cell, today: Date) {
         if let Some(lock) = &cell.lock {
-            // A lock may also outlast its clearing, if another client has just ended its transaction.
+            // A lock may remain after the sweeper has tried to clear it, if another client has just ended the lock's
+            // transaction.
             self.postpone(GRACE);
             if today.distance(lock.date) >= GRACE {
                 self.obstacles.note(key, cell, today);
