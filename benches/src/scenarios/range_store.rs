@@ -1,6 +1,7 @@
 //! The loads of `longboat-ranges`: writes to many ranges, reads through new handles, the move and split of a large one,
-//! many snapshots, a restore, merges, and subscriptions.
+//! many snapshots, a backup, a restore, merges, and subscriptions.
 
+mod backup;
 mod merges;
 mod queue;
 mod restore;
@@ -90,6 +91,8 @@ pub enum Load {
     Split,
     /// The move of every range, each with a small snapshot.
     Snapshots,
+    /// A backup under puts to random keys, and the pause that it causes.
+    Backup,
     /// The backup of small ranges, and a new cluster from that backup.
     Restore,
     /// Merges on request, of ranges with 256 KiB, under puts to each of them.
@@ -150,6 +153,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangeStoreReport, BoxError> 
         Load::Move => bench.move_and_split(),
         Load::Split => bench.fill_and_split(),
         Load::Snapshots => bench.snapshots(),
+        Load::Backup => bench.back_up_under_load(dir.path()),
         Load::Restore => bench.back_up_and_restore(dir.path()),
         Load::Merge => bench.merge_under_writes(),
         Load::Shrink => bench.shrink(),
@@ -199,7 +203,7 @@ fn open_hosts(options: &Options, dir: &Path) -> Result<Hosts, BoxError> {
         }
         setup.builder(|builder| builder.extension(store));
     });
-    // A spare host would replace one that is down.
+    // A spare host would replace the host that is down.
     let last_host = if options.load == Load::QueueWithoutHost { 3 } else { 4 };
     (1..=last_host).try_for_each(|id| hosts.try_open_with(id, |_| {}))?;
     Ok(hosts)

@@ -3,6 +3,7 @@
 use super::barrier;
 use super::contents::Export;
 use super::directory::{BackupDir, ExportName};
+use super::moment::Moment;
 use super::remote::{Remote, Sources, Stored};
 use super::turns::Turns;
 use super::wait::{RETRY_DELAY, Waiter};
@@ -19,14 +20,15 @@ use std::time::Duration;
 
 /// The maximum number of concurrent exports. Each takes up to three descriptors.
 const EXPORTS_MAX: usize = 16;
-/// The ticks that aborted exports have to remove their files. One whose state machine is stalled never does.
+/// The ticks that aborted exports have to remove their files. An export whose state machine is stalled never removes
+/// its files.
 const ABORT_TICKS: usize = 10;
 
 /// What to export.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct ExportSpec {
     pub(super) group: GroupId,
-    /// The earliest epoch that will do.
+    /// The earliest acceptable epoch.
     pub(super) epoch: GroupEpoch,
     /// The read index that the export must cover, or `None` for a stale export.
     pub(super) barrier: Option<Index>,
@@ -48,14 +50,21 @@ pub(super) struct Exporter<'a> {
     dir: &'a BackupDir,
     cancelled: Arc<AtomicBool>,
     turns: Turns,
+    moment: Option<&'a Moment>,
 }
 
 impl<'a> Exporter<'a> {
     pub(super) fn new(host: &'a HostShared, dir: &'a BackupDir) -> Self {
-        Self { host, dir, cancelled: Arc::default(), turns: Turns::new(at_once(host)) }
+        Self { host, dir, cancelled: Arc::default(), turns: Turns::new(at_once(host)), moment: None }
     }
 
-    /// Returns one result per task, in any order.
+    /// Releases the pins of `moment` as their groups are exported. No export begins after a failure, since the backup
+    /// then needs another moment.
+    pub(super) fn of(self, moment: &'a Moment) -> Self {
+        Self { moment: Some(moment), ..self }
+    }
+
+    /// Returns one result per task that has begun, in any order.
     pub(super) async fn run(
         &self,
         tasks: Vec<Task<'_>>,
@@ -64,7 +73,7 @@ impl<'a> Exporter<'a> {
         waiter.reporter.begin(BackupPhase::Export, tasks.len())?;
         let (mut waiting, mut in_flight, mut results) = (tasks.into_iter(), Vec::new(), Vec::new());
         let mut running = BTreeMap::<GroupId, Task<'_>>::new();
-        // Small exports wait for a bucket without a turn.
+        // A small export holds no turn while it waits for a bucket.
         let in_flight_max = if self.dir.is_bucket() { EXPORTS_MAX } else { at_once(self.host) };
         let outcome = async {
             loop {
@@ -81,16 +90,21 @@ impl<'a> Exporter<'a> {
                     let result = outcome.and_then(|stored| self.check(&task, stored));
                     self.dir.check_available()?;
                     waiter.reporter.group_done(result.as_ref().map_or(0, |export| export.entry.bytes))?;
+                    match (self.moment, &result) {
+                        (Some(moment), Ok(_)) => moment.note_exported(task.spec.group),
+                        (Some(_), Err(_)) => waiting = Vec::new().into_iter(),
+                        (None, _) => {}
+                    }
                     results.push(result);
                 }
             }
         }
         .await;
         self.cancelled.store(true, Ordering::Relaxed);
-        // A host aborts an export to its spool when the fetch ends.
+        // A host aborts an export to its spool when the fetch ends, and the export of a pin watches the flag.
         let is_direct =
             |task: &&Task<'_>| !self.dir.is_bucket() && task.sources.holders.first() == Some(&self.host.config.host);
-        for task in running.values().filter(is_direct) {
+        for task in running.values().filter(|_| self.moment.is_none()).filter(is_direct) {
             _ = self.host.group(task.spec.group).map(|replica| replica.abort_snapshots());
         }
         for _ in 0..ABORT_TICKS + in_flight.len() {
@@ -132,7 +146,7 @@ pub(super) fn at_once(host: &HostShared) -> usize {
     host.config.snapshot_saves_max.clamp(1, EXPORTS_MAX)
 }
 
-/// Exports the host's replica to `dir`. It need not be the one that has passed the barrier.
+/// Exports the host's replica to `dir`. That replica need not be the replica that has passed the barrier.
 pub(super) async fn export_here(
     host: &HostShared,
     spec: ExportSpec,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 const MAGIC: &str = "longboat-backup";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 /// The end of the year 9999, the last time that RFC 3339 can express.
 const UNIX_S_MAX: u64 = 253_402_300_799;
 
@@ -31,6 +31,10 @@ pub struct BackupManifest {
     pub started_unix_s: u64,
     /// When the last attempt finished, or `None` if none has. An unfinished backup cannot be restored.
     pub finished_unix_s: Option<u64>,
+    /// Whether the exports are one moment: the backup holds what a power failure of all hosts could have left at one
+    /// time. A manifest says so only from [feature level](crate::backup::BackupReport::consistent) 5 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub consistent: bool,
     /// The groups in the backup, sorted by ID.
     pub groups: Vec<BackupGroup>,
     /// The other groups of the cluster, sorted by ID.
@@ -95,8 +99,8 @@ impl ClusterManifest {
         Self::counts_on(self.operations, timeline)
     }
 
-    /// Whether an operation counter began at this timeline's ID. IDs are random, so they are much further apart than
-    /// any count.
+    /// Whether an operation counter started from this timeline's ID. Timeline IDs are random, so two IDs differ by far
+    /// more than any count of operations.
     pub(crate) fn counts_on(operations: u64, timeline: longboat_engine::TimelineId) -> bool {
         u32::try_from(operations.wrapping_sub(timeline.bits())).is_ok()
     }
@@ -210,15 +214,16 @@ impl SkippedGroup {
     pub(crate) const DISPLACED: &str =
         "a restore or a recovery may have returned its keys to an ancestor; see `longboat cluster health`";
 
-    /// Part of the format too.
+    /// Like `DISPLACED`, this text is part of the format.
     pub(crate) const UNSELECTED: &str = "it was not selected";
 
-    /// Returns whether the backup was limited to [other groups](crate::backup::BackupOptions::groups).
+    /// Returns whether this group was skipped because the backup's [selection](crate::backup::BackupOptions::groups)
+    /// does not include it.
     pub fn is_unselected(&self) -> bool {
         self.reason == Self::UNSELECTED
     }
 
-    /// Whether other groups had the keys of this one.
+    /// Whether this group was skipped because different groups had its keys.
     #[doc(hidden)]
     pub fn is_displaced(&self) -> bool {
         self.reason == Self::DISPLACED
@@ -261,11 +266,12 @@ impl BackupManifest {
         self.groups.iter().map(|export| export.group).chain(skipped.map(|skipped| skipped.group)).collect()
     }
 
-    /// The oldest version that can express this manifest, so that a cluster that is rolled back can restore it.
+    /// The oldest format version that can express this manifest, so that a cluster that is rolled back can restore it.
     fn version(&self) -> u32 {
         let is_new = |cause| matches!(cause, SkipCause::Elsewhere | SkipCause::Missing | SkipCause::Added);
         let needs_2 = self.lineage || !self.unreachable.is_empty() || self.skipped.iter().any(|g| is_new(g.cause));
         match &self.cluster {
+            _ if self.consistent => 4,
             Some(cluster) if !cluster.versions.is_empty() => 3,
             None if !needs_2 => 1,
             _ => 2,
@@ -298,6 +304,9 @@ impl BackupManifest {
     fn validate(&self) -> Result<(), String> {
         if self.started_unix_s.max(self.finished_unix_s.unwrap_or(0)) > UNIX_S_MAX {
             return Err("a time is after the year 9999".to_owned());
+        }
+        if self.consistent && (self.finished_unix_s.is_none() || self.groups.iter().any(|group| group.stale)) {
+            return Err("it is one moment, but is unfinished or has a stale export".to_owned());
         }
         if !self.groups.is_sorted_by_key(|g| g.group) || !self.skipped.is_sorted_by_key(|g| g.group) {
             return Err("the groups are not sorted".to_owned());

@@ -1,12 +1,14 @@
 //! Runs a group's barrier and export on whichever host can, and copies the export into the backup.
 //!
-//! Replicas move and split meanwhile, so the hosts that the survey found are only asked first.
+//! Replicas move and split during a backup. So the hosts that the survey found are asked first, but other hosts are
+//! asked too.
 
 use super::contents::Export;
 use super::directory::{BackupDir, ExportName};
 use super::exports::{ExportSpec, export_here};
 use super::lease::{CALL_TIMEOUT, FetchError, Lease, WINDOW};
-use super::service::{Barrier, CHUNK_BYTES, FILES, Passed, Start, Token};
+use super::moment::{Exported, PinnedSpan, Pins};
+use super::service::{Barrier, CHUNK_BYTES, FILES, Passed, Start, StartPinned, Token};
 use super::transfer::{SMALL_BYTES, Transfer};
 use super::turns::Turn;
 use super::wait::TICK;
@@ -35,7 +37,7 @@ pub(super) struct Remote {
 
 /// An export that is in the backup.
 pub(super) enum Stored {
-    /// It has this index, and must still be read back.
+    /// The export has this index, and must still be read back.
     Unverified(Index),
     Verified(Box<Export>),
 }
@@ -43,12 +45,14 @@ pub(super) enum Stored {
 /// Where to look for a group.
 #[derive(Clone)]
 pub(super) struct Sources {
-    /// The hosts that are known to have it, in the order in which they are asked.
+    /// The hosts that are known to have the group, in the order in which they are asked.
     pub(super) holders: Vec<HostId>,
-    /// The hosts whose replicas it has removed or fenced. They can give only a stale export.
+    /// The hosts whose replicas the group has removed or fenced. These hosts can give only a stale export.
     pub(super) excluded: Vec<HostId>,
-    /// The incarnation that the catalog records.
+    /// The group's identity according to the catalog.
     pub(super) life: Option<GroupIdentity>,
+    /// Set if the holders are to export their pins. No other host is asked then.
+    pub(super) pinned: Option<PinnedSpan>,
 }
 
 impl Remote {
@@ -56,13 +60,19 @@ impl Remote {
         Self { node, last_token: Cell::new(seed), large_download: Arc::default() }
     }
 
+    /// A number that names a spool or a moment.
+    pub(super) fn new_token(&self) -> Token {
+        self.last_token.update(|token| stable_hash([token]));
+        self.last_token.get()
+    }
+
     /// `first`, and then the other known hosts.
     fn hosts(&self, first: &[HostId]) -> Vec<HostId> {
         first.iter().copied().chain(self.node.hosts().into_iter().filter(|host| !first.contains(host))).collect()
     }
 
-    /// Whether the host's replica may be the wanted group, and not another with its ID. An export does not tell them
-    /// apart.
+    /// Whether the host's replica may be the wanted group, and not a different group with the same ID. An export does
+    /// not tell such groups apart.
     async fn may_have(&self, host: HostId, sources: &Sources, timeout: Duration) -> bool {
         let Some(life) = sources.life.filter(|_| !sources.holders.contains(&host)) else { return true };
         let reply = self.node.rpc().call(host, &Inspect { group: life.group, machine: None }, timeout).await;
@@ -70,7 +80,7 @@ impl Remote {
         replica.is_some_and(|replica| replica.identity().relation_to(life) != Relation::Unrelated)
     }
 
-    /// Asks the hosts in turn until one's replica has passed a barrier.
+    /// Asks the hosts in turn until some host's replica has passed a barrier.
     pub(super) async fn barrier(
         &self,
         (group, epoch): (GroupId, GroupEpoch),
@@ -95,7 +105,7 @@ impl Remote {
                         failure = at(host, &SkippedGroup::new(group, SkipCause::NoQuorum, reason));
                     }
                     Ok(Ok(passed)) => return Ok((host, passed)),
-                    // A replica that could give a stale export says more than one that is stopped.
+                    // A replica that could give a stale export says more than a stopped replica.
                     Ok(Err(skipped))
                         if is_running(&skipped) || !(is_running(&failure) || skipped.cause.needs_other_host()) =>
                     {
@@ -126,17 +136,20 @@ impl Remote {
     ) -> Result<Stored, SkippedGroup> {
         let mut failure = None;
         let is_wanted = |_: &HostId| !cancelled.load(Ordering::Relaxed) && dir.check_available().is_ok();
-        for host in self.hosts(&sources.holders).into_iter().take_while(is_wanted) {
+        let hosts = if sources.pinned.is_some() { sources.holders.clone() } else { self.hosts(&sources.holders) };
+        for host in hosts.into_iter().take_while(is_wanted) {
             let is_excluded = spec.barrier.is_some() && sources.excluded.contains(&host);
             if is_excluded || !self.may_have(host, sources, CALL_TIMEOUT).await {
                 continue;
             }
             // A replica exports only to its host's disk, so a bucket gets this host's exports from the spool too.
-            let outcome = match host == self.node.rpc().id() && !dir.is_bucket() {
-                true => export_here(self.node.host(), spec, &dir.exports(spec.barrier.is_none()), cancelled)
-                    .await
-                    .map(Stored::Unverified),
-                false => self.fetch(host, spec, dir, cancelled, turn).await,
+            let direct = match host == self.node.rpc().id() && !dir.is_bucket() {
+                true => self.export_directly(spec, sources.pinned, dir, cancelled).await.transpose(),
+                false => None,
+            };
+            let outcome = match direct {
+                Some(outcome) => outcome.map(Stored::Unverified),
+                None => self.fetch(host, (spec, sources.pinned), dir, cancelled, turn).await,
             };
             match outcome {
                 Ok(stored) => return Ok(stored),
@@ -147,10 +160,26 @@ impl Remote {
         Err(failure.unwrap_or_else(|| nowhere(spec.group)))
     }
 
+    /// Has the local replica write its export into `dir`. Returns `None` if the export is in the spool already.
+    async fn export_directly(
+        &self,
+        spec: ExportSpec,
+        pinned: Option<PinnedSpan>,
+        dir: &BackupDir,
+        cancelled: &AtomicBool,
+    ) -> Result<Option<Index>, SkippedGroup> {
+        let dir = dir.exports(spec.barrier.is_none());
+        let Some(span) = pinned else { return export_here(self.node.host(), spec, &dir, cancelled).await.map(Some) };
+        match Pins::export(&self.node, spec, span, &dir, cancelled).await? {
+            Exported::AsRequested(index) => Ok(Some(index)),
+            Exported::Earlier(..) => Ok(None),
+        }
+    }
+
     async fn fetch(
         &self,
         host: HostId,
-        spec: ExportSpec,
+        (spec, pinned): (ExportSpec, Option<PinnedSpan>),
         dir: &BackupDir,
         cancelled: &Arc<AtomicBool>,
         turn: &mut Option<Turn<'_>>,
@@ -158,16 +187,19 @@ impl Remote {
         let failed = |error: &dyn Error| {
             SkippedGroup::new(spec.group, SkipCause::ExportFailed, format_args!("cannot fetch the export: {error}"))
         };
-        self.last_token.set(stable_hash([self.last_token.get()]));
-        let token = self.last_token.get();
+        let token = self.new_token();
         let lease = Lease { node: Arc::clone(&self.node), host, token, cancelled: Arc::clone(cancelled) };
-        self.node.rpc().call(host, &Start(token, spec), CALL_TIMEOUT).await.map_err(|error| failed(&error))??;
+        let started = match pinned {
+            Some(span) => self.node.rpc().call(host, &StartPinned(token, spec, span), CALL_TIMEOUT).await,
+            None => self.node.rpc().call(host, &Start(token, spec), CALL_TIMEOUT).await,
+        };
+        started.map_err(|error| failed(&error))??;
         if dir.is_bucket() {
             return self.upload(lease, spec, dir, turn).await.map_err(|error| failed(&*error));
         }
         let copied = copy(&lease, spec, dir).await;
         if copied.is_err() {
-            // The end of the attempt removes it otherwise.
+            // If this removal fails, the end of the attempt removes the incoming export.
             let _ = dir.remove_incoming(spec.group);
         }
         copied.map(Stored::Unverified).map_err(|error| failed(&*error))
@@ -216,7 +248,7 @@ fn is_running(skipped: &SkippedGroup) -> bool {
     matches!(skipped.cause, SkipCause::NoQuorum | SkipCause::Lagging)
 }
 
-fn at(host: HostId, skipped: &SkippedGroup) -> SkippedGroup {
+pub(super) fn at(host: HostId, skipped: &SkippedGroup) -> SkippedGroup {
     SkippedGroup::new(skipped.group, skipped.cause, format_args!("host {host}: {}", skipped.reason))
 }
 

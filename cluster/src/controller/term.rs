@@ -49,9 +49,10 @@ pub(super) struct Controller {
     /// The wait that the last survey's duration calls for while there is work.
     busy_interval: Duration,
     history: History,
-    /// The hosts that answered the last survey only through others. They fail every probe, but are not down.
+    /// The hosts that answered the last survey only through other hosts. These hosts fail every probe, but are not
+    /// down.
     cut_off: BTreeSet<HostId>,
-    /// As of the last probe.
+    /// The hosts that have left or are leaving, as of the last probe.
     departures: Departures,
     interrupted: Interrupted,
     /// The waits for interrupted decommissions, as of the last probe.
@@ -202,7 +203,9 @@ impl Controller {
         self.decommissions = self.interrupted.review(&summary, &hosts, self.history.is_running).await;
         self.departures = Departures::known_to(self.node.rpc());
         self.departures.add_recorded(&summary.hosts);
-        let (policy, time, mut incarnations) = (summary.policy, self.now(), BTreeMap::new());
+        // A move would revoke the pin of a running backup.
+        let balance = summary.policy.balance && self.node.pin_stats().moments == 0;
+        let (policy, time, mut incarnations) = (Policy { balance, ..summary.policy }, self.now(), BTreeMap::new());
         let delay = delay_of(&policy);
         self.history.tick(time, delay);
         self.status.troubles.clear();

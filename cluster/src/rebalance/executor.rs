@@ -43,7 +43,8 @@ pub struct Executor {
     joiners: Joiners,
     /// The leftover replicas whose deletion was requested.
     cleaned: BTreeSet<(GroupId, ReplicaId)>,
-    /// The least work that any survey has found. Less is progress, even if another executor made it.
+    /// The least work that any survey has found. A lower amount counts as progress, even if another executor did the
+    /// work.
     least_work: usize,
     progressed: Duration,
     backoff: Duration,
@@ -218,7 +219,7 @@ impl Executor {
             let started = now(&self.host);
             if started >= if self.steps.is_idle() { idle_survey } else { busy_survey } {
                 if let Some(end) = self.replan().await? {
-                    // It is too late to cancel.
+                    // The operation has ended, so the callback can no longer cancel it.
                     let _ = report(&self.steps.progress());
                     return Ok(end);
                 }
@@ -242,7 +243,7 @@ impl Executor {
         }
     }
 
-    /// Surveys and plans. Returns both once nothing is left to do.
+    /// Surveys and plans. Returns the survey and the plan once nothing is left to do.
     async fn replan(&mut self) -> Result<Option<(Surveyed, Plan)>, RebalanceError> {
         let mut survey = self.survey(true).await?;
         if let Some(host) =

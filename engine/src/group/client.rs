@@ -288,7 +288,7 @@ impl GroupShared {
         Ok(Some(batch))
     }
 
-    /// The application's limit does not bind the catalog, without which no group could begin.
+    /// The application's payload limit does not apply to the catalog, because no group could begin without the catalog.
     #[inline]
     pub(super) fn payload_limit(&self) -> usize {
         let limit = self.host.config.payload_bytes_max;
@@ -516,6 +516,20 @@ impl GroupShared {
         self.enqueue_extra(|extras| {
             let chunk = extras.index_reads.get_or_insert_with(|| index_chunk(self.measured(Operation::Read, times)));
             add_index_read(chunk, times.deadline)
+        })
+    }
+
+    /// Like [`GroupShared::enqueue_read_index`], but uses no lease, and is exempt from admission control.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue_reads`].
+    pub fn enqueue_quorum_read(&self, deadline: Time) -> Result<Pending<Index>, RequestError> {
+        if self.is_ending.load(Ordering::Relaxed) {
+            return Err(RequestError::Superseded);
+        }
+        self.enqueue_extra(|extras| {
+            extras.needs_quorum = true;
+            add_index_read(extras.index_reads.get_or_insert_with(|| index_chunk(None)), deadline)
         })
     }
 

@@ -81,7 +81,7 @@ pub struct Notifiers {
     pub step: Vec<Arc<Notifier>>,
     /// The notifier of each apply worker.
     pub apply: Vec<Arc<Notifier>>,
-    /// The log writer's.
+    /// The log writer's notifier.
     pub writer: Arc<Notifier>,
 }
 
@@ -155,6 +155,7 @@ impl<L: LogDb> Host<L> {
                 &notifiers.step,
             ),
             budgets: Budgets::new(&config),
+            holds: Default::default(),
             registry: ReplicaRegistry::default(),
             leases: std::sync::OnceLock::new(),
             waives_catalog: Default::default(),

@@ -33,8 +33,8 @@ pub(crate) struct ColdState {
     pub(crate) delivered: Option<Index>,
     /// Restored from a snapshot that the state machine must recover from first.
     pub(crate) recover_first: Option<Box<SnapshotMeta>>,
-    /// The snapshot that reset the log, until its record is durable. Recovery, reads, saves and applies wait for that,
-    /// so that a crash cannot leave the state machine ahead of the log.
+    /// The snapshot that reset the log, until its record is durable. Recovery, reads, saves and applies wait for the
+    /// record, so that a crash cannot leave the state machine ahead of the log.
     pub(crate) installing: Option<Index>,
     /// Members whose hosts have lost their stores.
     pub(crate) fenced: Vec<ReplicaId>,
@@ -44,10 +44,12 @@ pub(crate) struct ColdState {
     pub(crate) missed: Vec<(ReplicaId, Starts)>,
     /// Locally requested consistency checks.
     pub(crate) comparisons: Vec<Comparison>,
-    /// The splits in progress, in log order. Only the last can lack its end.
+    /// The splits in progress, in log order. Only the last split can lack its `End` entry.
     pub(super) splits: Vec<OpenSplit>,
     /// Forwarded proposals that wait for the end of a leader transfer.
     pub(super) held_forwards: HeldForwards,
+    /// The position of the state, while pins watch for its next change.
+    pub(super) pinned: Option<Box<SnapshotMeta>>,
 }
 
 impl Emptied for ColdState {
@@ -67,6 +69,7 @@ impl Emptied for ColdState {
         comparisons: Vec::new(),
         splits: Vec::new(),
         held_forwards: HeldForwards::new(),
+        pinned: None,
     };
 
     fn is_emptied(&self) -> bool {
@@ -74,6 +77,7 @@ impl Emptied for ColdState {
         let Self { fenced, mismatches, missed, comparisons, .. } = self;
         let none = removed.is_none() && next_save.is_none() && delivered.is_none() && recover_first.is_none();
         let none = none && self.held_forwards.is_empty() && self.splits.is_empty() && self.unsynced.is_empty();
+        let none = none && self.pinned.is_none();
         let no_list = gone.is_empty() && older.is_empty() && routes.is_empty() && fenced.is_empty();
         none && no_list && mismatches.is_empty() && missed.is_empty() && installing.is_none() && comparisons.is_empty()
     }

@@ -1,4 +1,4 @@
-//! Lease reads on real hosts. The simulator and the model check them against time; nothing here depends on it.
+//! Lease reads on real hosts. The simulator and the model check the timing of leases, so no test here depends on time.
 
 use crate::wakers::OnWake;
 use longboat::{GroupId, HostId, InitOptions, NodeHost, OpenError, ProposeOptions, ReplicaId};
@@ -42,6 +42,14 @@ fn assert_lease_has_ended_after_a_write(hosts: &Hosts, old: u64, value: u64) {
     hosts.put::<List>(other, GROUP, value);
     assert!(hosts.group::<List>(old, GROUP).read((), LEASE / 4).and_then(|read| read.wait()).is_err());
     assert!(hosts.group::<List>(old, GROUP).read_inline((), LEASE / 4).and_then(|read| read.wait()).is_err());
+}
+
+#[test]
+fn the_read_index_of_a_backup_uses_no_lease() {
+    let hosts = start();
+    let host = hosts[cut_off_lease_holder(&hosts)].cluster().node().host().clone();
+    let replica = host.group(GROUP).unwrap();
+    assert!(replica.enqueue_quorum_read(replica.deadline_after(LEASE / 4)).unwrap().wait().is_err());
 }
 
 #[test]

@@ -29,6 +29,7 @@ fn create_makes_no_first_range_beside_restored_ones_that_do_not_run() {
     stop(&hosts, lost);
     let mut options = BackupOptions::default();
     options.barrier_timeout = BRIEF;
+    options.allow_inconsistent = true;
     let backup = until("a backup of the other range", || {
         let dir = tempfile::tempdir_in(&dir).unwrap();
         let manifest = hosts[1].cluster().backup(dir.path(), options.clone(), proceed).wait().ok()?.manifest;
@@ -64,7 +65,7 @@ fn a_retired_range_does_not_serve_old_rows_once_the_owner_of_its_keys_is_deleted
         let unrelated = OnlineRestoreOptions::default().groups([range_of(&kv, "x").group]);
         ["p", "x"].into_iter().for_each(|key| delete_range(&hosts, &kv, key));
 
-        // One range's check decides on all.
+        // A single range's check decides the state of all ranges.
         let _ = hosts[1].cluster().restore(dir.path(), unrelated).wait().unwrap();
         kv.get("x").wait().unwrap();
         assert_eq!(kv.with_timeout(BRIEF).get("p").wait().unwrap_err().kind, ErrorKind::Timeout);
@@ -319,6 +320,7 @@ fn a_partial_rollback_is_refused_after_a_merge_with_a_range_that_it_lacks() {
         stop(&hosts, lacked_group);
         let mut options = BackupOptions::default();
         options.barrier_timeout = BRIEF;
+        options.allow_inconsistent = true;
         let backup = until("a backup of the other range", || {
             let dir = temp_dir();
             let manifest = hosts[1].cluster().backup(dir.path(), options.clone(), proceed).wait().ok()?.manifest;

@@ -19,7 +19,7 @@ const SPACE: &str = "bench";
 /// A second key space, which has transactions.
 pub(crate) const TXN_SPACE: &str = "bank";
 const HOSTS: u64 = 3;
-/// It only turns a hang into a failure.
+/// This timeout only turns a hang into a failure.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options that make this process a child.
@@ -46,7 +46,7 @@ pub(super) struct Child {
 }
 
 impl Child {
-    /// Returns whether this process is a child, once that has ended.
+    /// Runs the child's job to its end, if this process is a child. Returns whether it is a child.
     pub(super) fn run(&self, dir: &Path) -> Result<bool, BoxError> {
         let wait = || std::io::stdin().lines().map_while(Result::ok).count();
         if let Self { host: Some(id), seed: Some(seed), listen: Some(listen), endpoint: Some(endpoint), .. } = *self {

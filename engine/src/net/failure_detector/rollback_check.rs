@@ -5,7 +5,7 @@
 //! out.
 //!
 //! Invariants: held frames are delivered in order, and only after the incarnation that sent them has passed the check.
-//! They are bounded per host; the excess is dropped.
+//! The held frames are bounded per host, and the excess is dropped.
 
 use crate::events::HostEvent;
 use crate::mailbox::InFrame;
@@ -57,7 +57,8 @@ impl RollbackCheck {
 }
 
 impl FailureDetector {
-    /// Handles the incarnation from a handshake or heartbeat. A new one must descend from the known one.
+    /// Handles the incarnation from a handshake or heartbeat. A new incarnation must descend from the known
+    /// incarnation.
     pub(crate) fn shown(&mut self, now: Time, from: HostId, incarnation: u64) {
         let known = self.host.stores.shown(from, incarnation);
         let store = self.host.stores.standing(from).map(|standing| standing.store);

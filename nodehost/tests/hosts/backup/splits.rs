@@ -47,7 +47,7 @@ fn a_split_before_the_parents_export_adds_the_child_and_one_after_it_does_not() 
         [(BackupPhase::Barrier, 0, halves()), (BackupPhase::Export, 1, vec![(0..KEYS, vec![10, 70])])]
     {
         let (shards, backup, mut split) = (with_counts(), temp_dir(), None);
-        // Ticks of the survey also report the barrier phase. A split during one is found by the export all the same.
+        // Ticks of the survey also report the barrier phase. A split during such a tick is still found by the export.
         let report = attempt(shards.host(1), &backup, patient(), |at| {
             if (at.phase, at.groups_done) == (phase, groups_done) {
                 split.get_or_insert_with(|| shards.split(1, PARENT, CHILD, 50).unwrap());
@@ -69,7 +69,11 @@ fn a_backup_that_is_resumed_after_a_split_exports_the_parent_again() {
     // The parent's export still has the child's keys, and cannot be renewed.
     (1..=3).for_each(|i| shards.host(i).stop_replica(PARENT).unwrap());
     wait_for("the stop", || (1..=3).all(|i| shards.host(i).stopped_groups() == [PARENT]));
-    let refused = attempt(shards.host(1), &backup, patient(), proceed);
+    let mut brief = BackupOptions::default();
+    brief.barrier_timeout = std::time::Duration::from_millis(500);
+    // The short timeout also limits the read of the catalog.
+    let outcome = || Some(attempt(shards.host(1), &backup, brief.clone(), proceed));
+    let refused = until("the catalog", || outcome().filter(|it| !matches!(it, Err(BackupError::Cluster(_)))));
     assert!(matches!(refused, Err(BackupError::CannotResume { .. })), "{refused:?}");
 
     assert!((1..=3).all(|i| shards.host(i).resume_managed().is_empty()));

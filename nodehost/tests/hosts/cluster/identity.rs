@@ -1,4 +1,4 @@
-//! What is recorded of one incarnation of a group says nothing about another, in backups, restores and recoveries.
+//! What is recorded of one epoch of a group says nothing about another epoch, in backups, restores and recoveries.
 
 use crate::recoveries::run_recovery;
 use longboat::RecoveryOutcome::{Gone, MayHaveLostWrites, NotRecovered};
@@ -63,8 +63,8 @@ fn delete(hosts: &Hosts, group: GroupId) {
     until("the deletion", || hosts[1].cluster().delete_group(group, TIMEOUT).wait().ok());
 }
 
-/// Waits until the catalog has a record of which `is_it` holds, and every running replica of the catalog has applied
-/// it.
+/// Waits until the catalog has a record that satisfies `is_it`, and every running replica of the catalog has applied
+/// that record.
 #[track_caller]
 fn recorded(hosts: &Hosts, group: GroupId, is_it: impl Fn(GroupRecord) -> bool) {
     wait_for("the record", || {
@@ -169,6 +169,7 @@ fn a_deleted_and_restored_group_is_missed_when_its_host_is_lost() {
     hosts.abort(4);
     let mut hasty = BackupOptions::default();
     hasty.barrier_timeout = Duration::from_millis(200);
+    hasty.allow_inconsistent = true;
     let attempt = || hosts[1].cluster().backup(temp_dir().path(), hasty.clone(), proceed).wait().ok();
     assert_eq!(Vec::from_iter(until("a backup", attempt).manifest.skipped.iter().map(|g| g.group)), [G]);
     assert_eq!(outcomes(&recover(&hosts, 1, &[4])), [(G, Gone)]);
@@ -297,10 +298,11 @@ fn a_stale_cluster_backup_leaves_out_a_child_whose_parent_predates_the_split() {
     assert!(manifest.is_complete() && exported(&dir) == [G, OTHER], "{manifest:?}");
 }
 
-/// Gives the backup in `to` the first export of the one in `from`.
+/// Replaces the first export of the backup in `to` with the first export of the backup in `from`.
 fn replace_first_export(from: &Path, to: &Path) {
     let (export, mut manifest) = (inspect_backup(from).unwrap().groups[0], inspect_backup(to).unwrap());
     manifest.groups[0] = export;
+    manifest.consistent = false;
     std::fs::rename(export.export_dir(from), export.export_dir(to)).unwrap();
     let body = serde_json::to_string(&manifest).unwrap() + "\n";
     let sum = longboat_raft::crc::crc32c(0, body.as_bytes());

@@ -11,7 +11,7 @@ use std::time::Duration;
 use testkit::*;
 
 const GROUPS: [GroupId; 4] = [GroupId(1), GroupId(2), GroupId(3), GroupId(4)];
-/// The pause before a question to the cluster, so that waiting does not keep it busy.
+/// The pause before each poll, so that polling does not keep the cluster busy.
 const POLL: Duration = Duration::from_millis(20);
 
 /// Hosts with a catalog. Each group starts on the first three, and holds its own ID.
@@ -472,6 +472,7 @@ fn a_group_that_only_the_catalog_lists_stops_a_decommission_and_a_complete_backu
     hosts.abort(4);
     let (dir, mut options) = (temp_dir(), BackupOptions::default());
     options.barrier_timeout = Duration::from_secs(2);
+    options.allow_inconsistent = true;
     let report = hosts[1].cluster().backup(&dir, options, |_| ControlFlow::Continue(())).wait().unwrap();
     let refused = decommission(&hosts, 4, &RebalanceOptions::default());
     assert!(matches!(&refused, Err(RebalanceError::MayLoseGroups { down, .. }) if *down == [HostId(4)]), "{refused:?}");

@@ -1,6 +1,7 @@
 //! `Read`: tests earlier reads and reads further keys, at one moment of one range.
 //!
-//! Invariant: a read never passes a lock or an expired key. It ends there, and reports the obstacles of its page.
+//! Invariant: a read never passes a lock or an expired key. The read ends at such a key, and reports the obstacles of
+//! its page.
 
 use super::{PAGE_BYTES, PAGE_ROWS};
 use crate::machine::{Cell, Date, Head, Obstacles, Stamp, TxnId, hull, successor};
@@ -61,7 +62,7 @@ impl Read {
         };
         if self.is_stamped {
             found.at = rows.position()?;
-            if !Stamp::all_hold(&self.stamps, rows, found.at, self.own.as_ref())? {
+            if !Stamp::all_hold(&self.stamps, rows, found.at, self.own.as_ref(), |_| None)? {
                 return Ok(None);
             }
             let mark = rows.mark()?;

@@ -79,7 +79,7 @@ impl Context {
     }
 
     /// Splits the owner of `key`, through the catalog if there is one.
-    pub(super) async fn split_at(&self, key: u8) -> Option<()> {
+    pub(crate) async fn split_at(&self, key: u8) -> Option<()> {
         if self.has(Feature::Catalog) {
             return self.split_by_catalog(&self.pick(&self.hosts())?, key).await;
         }
@@ -121,7 +121,7 @@ impl Context {
         let (group, members) = (replica.group, replica.membership());
         let (host, after, timeout) = (self.pick(&self.hosts())?, Some(members.change_id), self.timeout());
         let free = self.free_host(&members);
-        // Any three voters serve without one host. With a witness they need not.
+        // Any three voters serve without one host. A group with a witness may be unable to serve.
         let adds = !self.is_mixed && self.rng().chance(400);
         let request = match free {
             Some(to) if adds => {
