@@ -20,6 +20,7 @@ pub(crate) fn start(count: u64, store: RangeStore, boundaries: &[&str]) -> (Host
     let hosts = Hosts::start(count, move |setup| {
         let store = store.clone();
         setup.config.payload_bytes_max = longboat::NodeHostConfig::default().payload_bytes_max;
+        setup.config.journal_segment_bytes = 4 * setup.config.payload_bytes_max as u64;
         setup.builder(|builder| builder.extension(store));
     });
     hosts[1].cluster().init(InitOptions::default()).wait().unwrap();
