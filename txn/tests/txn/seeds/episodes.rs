@@ -57,11 +57,6 @@ impl Workload {
         }
     }
 
-    /// Whether the backup has all ranges as they were at one moment.
-    fn is_one_moment(&self, backup: &Backup) -> bool {
-        self.sim.saved_states(backup).unwrap().len() == 1
-    }
-
     async fn restore_cluster(&self) {
         self.sim.await_catalog_voters().await;
         let Saved { backup, began, ended } = self.outdated_backup().await;
@@ -71,7 +66,7 @@ impl Workload {
         };
         self.sim.found_cluster_from(&backup, roll_back).await;
         let restored = self.read_all_keys().await;
-        if self.is_one_moment(&backup) {
+        if backup.manifest.consistent {
             let verdict = self.history.borrow().check_restored(began, ended, &restored);
             verdict.unwrap_or_else(|error| panic!("the restored backup of {began}..{ended}: {error}"));
             self.count("restores of one moment", 1);

@@ -112,19 +112,10 @@ impl History {
         let is_certain = |it: &Operation| it.began >= self.start.ended && it.ended.is_some_and(|ended| ended <= until);
         let (mut certain, others): (Vec<_>, Vec<_>) = self.operations.iter().cloned().partition(is_certain);
         certain.extend(last);
-        let mut first_reads = BTreeMap::<u64, u64>::new();
-        for operation in &certain {
-            let ended = operation.ended.unwrap();
-            for item in operation.read_items() {
-                first_reads.entry(item).and_modify(|first| *first = ended.min(*first)).or_insert(ended);
-            }
-        }
-        let mut optional = Vec::new();
-        for operation in others.into_iter().filter(|it| self.may_follow_start(it) && it.began <= horizon) {
-            // An item that somebody has read proves that its writer has committed.
-            let ended = operation.new_items().filter_map(|item| first_reads.get(&item).copied()).min();
-            if ended.is_some() { &mut certain } else { &mut optional }.push(Operation { ended, ..operation });
-        }
+        let mut optional = others;
+        optional.retain(|it| self.may_follow_start(it) && it.began <= horizon);
+        optional.iter_mut().for_each(|operation| operation.ended = None);
+        while promote(&mut certain, &mut optional) {}
         let read_items = Vec::from_iter(optional.iter().flat_map(Operation::read_items));
         // A lasting value that nobody has read explains nothing.
         let is_idle = |value: Value| value.deadline.is_none() && !read_items.contains(&value.item);
@@ -138,6 +129,39 @@ impl History {
             && operation.ended.is_none_or(|ended| ended >= self.start.began)
             && !operation.new_items().any(is_in_start)
     }
+}
+
+/// An item that a certain operation has read proves that its writer has committed. Returns whether there was such a
+/// writer among the `optional` operations.
+fn promote(certain: &mut Vec<Operation>, optional: &mut Vec<Operation>) -> bool {
+    let mut first_reads = BTreeMap::<u64, u64>::new();
+    for operation in certain.iter() {
+        let ended = operation.ended.unwrap();
+        for item in operation.read_items() {
+            first_reads.entry(item).and_modify(|first| *first = ended.min(*first)).or_insert(ended);
+        }
+    }
+    let before = certain.len();
+    certain.extend(optional.extract_if(.., |operation| {
+        operation.ended = operation.new_items().filter_map(|item| first_reads.get(&item).copied()).min();
+        operation.ended.is_some()
+    }));
+    certain.len() > before
+}
+
+#[test]
+fn a_restored_state_must_have_whole_transactions_and_what_they_have_read() {
+    let value = |item| Some(Value { item, deadline: None });
+    let mut history = History::default();
+    let writes = vec![(0, value(1)), (1, value(2))];
+    history.push(Operation { began: 2, ended: Some(3), reads: Vec::new(), writes });
+    history.push(Operation { began: 4, ended: Some(5), reads: vec![(0, Seen::Item(1))], writes: vec![(2, value(3))] });
+    let accepts = |items: [u64; 3]| {
+        let state = std::array::from_fn(|key| items.get(key).filter(|item| **item > 0).copied().and_then(value));
+        history.check_restored(1, 6, &Snapshot { began: 7, ended: 8, state }).is_ok()
+    };
+    assert!(accepts([0, 0, 0]) && accepts([1, 2, 0]) && accepts([1, 2, 3]));
+    assert!(!accepts([1, 0, 0]) && !accepts([0, 0, 3]));
 }
 
 #[test]
