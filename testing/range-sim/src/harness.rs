@@ -64,7 +64,7 @@ impl<H: Handle> Harness<H> {
         self.sim.now().0
     }
 
-    /// The pause between two requests. It grows while an episode lasts, since a long episode mostly waits for a timeout.
+    /// The pause between two requests. It grows while an episode lasts, since long episodes mostly wait.
     pub async fn rest(&self, mean_nanos: u64) {
         let since = self.busy_since.get();
         let elapsed = self.now().saturating_sub(since);

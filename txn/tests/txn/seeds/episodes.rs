@@ -1,7 +1,7 @@
 //! The episodes of a run, and its backups.
 //!
 //! A recovery or the rollback of a range may leave a transaction half present. So the history is checked up to such an
-//! event, and begins anew with whatever the event has left. A whole restore of one moment must leave whole transactions.
+//! event, and begins anew with whatever the event has left. A restored backup of one moment has whole transactions.
 
 use super::workload::Workload;
 use longboat::HostId;

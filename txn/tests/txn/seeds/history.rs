@@ -101,9 +101,28 @@ impl History {
 
     /// Checks that `restored` is what a crash of all clients could have left between `began` and `ended`.
     pub(super) fn check_restored(&self, began: u64, ended: u64, restored: &Snapshot) -> Result<(), String> {
+        // The restored values narrow the time of that crash down, which keeps the search short.
+        let mut earliest = began;
+        let mut latest = ended;
+        for (key, value) in restored.state.iter().enumerate() {
+            let Some(Value { item, .. }) = *value else { continue };
+            let Some(writer) = self.operations.iter().find(|it| it.new_items().any(|new| new == item)) else {
+                continue;
+            };
+            earliest = earliest.max(writer.began);
+            let is_later = |it: &Operation| it.began > began && writer.ended.is_some_and(|ended| ended < it.began);
+            let replaces = |(at, new): &(usize, Option<Value>)| *at == key && Seen::of(*new) != Seen::Item(item);
+            let missing = self.operations.iter().filter(|it| is_later(it) && it.writes.iter().any(replaces));
+            latest = missing.filter_map(|it| it.ended).fold(latest, u64::min);
+        }
+        if earliest > latest {
+            return Err(format!(
+                "{restored:?} has a write from after {earliest}, but lacks a write from before {latest}"
+            ));
+        }
         let reads = restored.state.into_iter().map(Seen::of).enumerate().collect();
-        let last = Operation { began: began + 1, ended: Some(restored.ended), reads, writes: Vec::new() };
-        self.check_part(began, ended, Some(last))
+        let last = Operation { began: earliest + 1, ended: Some(restored.ended), reads, writes: Vec::new() };
+        self.check_part(earliest, latest, Some(last))
     }
 
     /// The operations that have ended by `until` must be in the order, and so must `last`. The other operations that

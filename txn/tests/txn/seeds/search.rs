@@ -6,8 +6,8 @@
 use super::history::{Operation, Seen, State, Value};
 use std::collections::HashMap;
 
-/// A correct history needs a few prefixes per operation.
-const PREFIXES_MAX: usize = 500_000;
+/// A correct history needs a few steps per operation.
+const STEPS_MAX: usize = 500_000;
 
 /// Where an order stands after its first operations.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -27,7 +27,8 @@ pub(super) fn find_order(state: State, mut certain: Vec<Operation>, optional: &[
     let mut stack = vec![(first, Vec::<usize>::new())];
     // The sets of optional operations with which each prefix was reached.
     let mut visited = HashMap::<Prefix, Vec<Vec<usize>>>::new();
-    while let Some((mut prefix, used)) = stack.pop().filter(|_| visited.len() < PREFIXES_MAX) {
+    for _ in 0..STEPS_MAX {
+        let Some((mut prefix, used)) = stack.pop() else { break };
         prefix.advance(&certain);
         if prefix.open.is_empty() {
             return Ok(());
@@ -59,7 +60,7 @@ pub(super) fn find_order(state: State, mut certain: Vec<Operation>, optional: &[
             longest = prefix;
         }
     }
-    let verdict = if visited.len() < PREFIXES_MAX { "no serial order exists" } else { "the search has given up" };
+    let verdict = if stack.is_empty() { "no serial order exists" } else { "the search has given up" };
     let open = Vec::from_iter(longest.open.iter().map(|index| &certain[*index]));
     Err(format!("{verdict}: the longest order leaves {:?}, and cannot go on with {open:?}", longest.state))
 }
