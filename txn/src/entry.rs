@@ -15,7 +15,8 @@ pub struct Entry {
     pub value: Vec<u8>,
     /// The version of the key's last write.
     pub version: Version,
-    /// The version of the write that created the key. It is the fencing token of a [`Lease`](crate::Lease).
+    /// The version of the write that created the key. It is the fencing token of a [`Lease`](crate::Lease). If a key
+    /// has a deadline, a write of another value counts as a creation.
     pub created: Version,
     /// When the key expires, by the date of the hosts and to the millisecond.
     pub expires_at: Option<SystemTime>,

@@ -47,6 +47,14 @@ impl Error {
         Self { kind, may_have_applied: false, detail: detail.to_string() }
     }
 
+    /// Adds the likely cause to a timeout.
+    pub(crate) fn after_conflicts(mut self, conflicts: u32) -> Self {
+        if self.kind == ErrorKind::Timeout && conflicts > 0 {
+            self.detail += &format!("; {conflicts} of its attempts have conflicted with other transactions");
+        }
+        self
+    }
+
     pub(crate) fn conflict() -> Self {
         Self::new(ErrorKind::Conflict, "the keys that this attempt has read may have changed")
     }

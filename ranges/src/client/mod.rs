@@ -35,6 +35,7 @@ use home::Home;
 use longboat::{Client, ClientErrorKind, Connection, GroupId, PendingRequest, Postcard, RemoteMachine};
 use longboat_cluster::client::Messages;
 use longboat_cluster::external::ExternalClient;
+use longboat_raft::Time;
 use route::{ATTEMPT_TIMEOUT, Deadline, Router};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -238,10 +239,15 @@ impl<M: RangeMachine> Ranges<M> {
                 }
                 _ => self.client.propose_unless_retired(group, proposal.encoded().clone(), timeout),
             };
+            let frees_space = matches!(proposal, Proposal::FreesSpace(_));
+            let ends_at = deadline.end();
             async move {
                 let result = pending.await;
-                if result.as_ref().is_err_and(|error| error.kind == ClientErrorKind::Timeout) {
-                    self.check_space(group);
+                if result.as_ref().is_err_and(|error| error.kind == ClientErrorKind::Timeout)
+                    && let Some(check) = self.check_space(group, ends_at).filter(|_| frees_space)
+                {
+                    // Otherwise the deletion's next attempt would fail in the same way.
+                    let _ = check.await;
                 }
                 result
             }
@@ -251,21 +257,27 @@ impl<M: RangeMachine> Ranges<M> {
 
     /// Finds out, for later attempts, whether the group's host is below its disk reserve. Deletions that have queued
     /// behind other writes can then be sent separately.
-    fn check_space(&self, group: GroupId) {
+    ///
+    /// Returns the running check, if the caller has time to wait for it before `ends_at`.
+    fn check_space(&self, group: GroupId, ends_at: Time) -> Option<Call<()>> {
         if let Some(noted_at) = self.router.lack_of_space_noted_at() {
-            return self.router.reroute_queued(group, noted_at);
+            self.router.reroute_queued(group, noted_at);
+            return None;
         }
         if !self.router.may_check_space() {
-            return;
+            return None;
         }
-        let (answer, router) =
-            (self.query::<bool>(group, Query::LacksSpace, ATTEMPT_TIMEOUT), Arc::clone(&self.router));
-        self.router.rpc.calls().spawn(async move {
+        let remaining = self.router.rpc.until(ends_at);
+        let timeout = if remaining.is_zero() { ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT.min(remaining) };
+        let answer = self.query::<bool>(group, Query::LacksSpace, timeout);
+        let router = Arc::clone(&self.router);
+        let check = self.spawn(async move {
             if answer.await == Ok(Some(true)) {
                 router.note_lack_of_space();
                 router.reroute_queued(group, router.rpc.now());
             }
         });
+        Some(check).filter(|_| !remaining.is_zero())
     }
 
     async fn lookup(&self, target: &Target, query: Vec<u8>) -> Result<M::Answer> {

@@ -3,7 +3,7 @@
 use super::reader::Reader;
 use super::sender::Sender;
 use super::transact::transact;
-use super::{Request, Scan, Tx};
+use super::{Request, Scan, Tx, copy};
 use crate::entry::Entry;
 use crate::error::{Error, Result};
 use crate::limits;
@@ -54,7 +54,8 @@ impl Db {
     }
 
     /// Returns a handle whose transactions time out after `timeout`, with all their attempts. The default is 10
-    /// seconds. A commit that has begun may take up to two seconds more to learn its outcome.
+    /// seconds. A commit that has begun may take up to two seconds more to learn its outcome. The timeout does not
+    /// interrupt a closure that awaits something else.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { ranges: self.ranges.with_timeout(timeout), timeout, ..self.clone() }
@@ -63,7 +64,11 @@ impl Db {
     /// Runs `closure` as a transaction, and commits its writes if it returns `Ok`.
     ///
     /// After a conflict with another transaction, **the closure is run again**, so it should have no effect outside its
-    /// [`Tx`]. A closure that returns an error, panics or is dropped writes nothing.
+    /// [`Tx`]. A closure that returns an error, panics or is dropped writes nothing. But if you drop the call after the
+    /// closure has returned `Ok`, the transaction may still commit.
+    ///
+    /// An `async |tx|` closure can borrow from its caller, but not change the caller's variables. To move or change a
+    /// variable, write `|tx| { let key = key.clone(); async move { .. } }`.
     ///
     /// # Errors
     /// The closure's own error, or an [`Error`]. Check [`Error::may_have_applied`] before you repeat the transaction.
@@ -78,28 +83,28 @@ impl Db {
     }
 
     /// Returns a key's value.
-    pub fn get<K: Into<Vec<u8>>>(
+    pub fn get<K: AsRef<[u8]>>(
         &self,
         key: K,
     ) -> Request<impl Future<Output = Result<Option<Vec<u8>>>> + Send + use<K>> {
-        let entry = read_entry(self.clone(), key.into().into());
+        let entry = read_entry(self.clone(), copy(key));
         Request::new(async { Ok(entry.await?.map(|entry| entry.value)) })
     }
 
     /// Returns a key's value, versions and expiry.
-    pub fn entry<K: Into<Vec<u8>>>(
+    pub fn entry<K: AsRef<[u8]>>(
         &self,
         key: K,
     ) -> Request<impl Future<Output = Result<Option<Entry>>> + Send + use<K>> {
-        Request::new(read_entry(self.clone(), key.into().into()))
+        Request::new(read_entry(self.clone(), copy(key)))
     }
 
     /// Returns the values that the keys have at one instant.
-    pub fn get_many<K: Into<Vec<u8>>, I: IntoIterator<Item = K>>(
+    pub fn get_many<K: AsRef<[u8]>, I: IntoIterator<Item = K>>(
         &self,
         keys: I,
     ) -> Request<impl Future<Output = Result<Vec<Option<Vec<u8>>>>> + Send + use<K, I>> {
-        let keys: Vec<Vec<u8>> = keys.into_iter().map(Into::into).collect();
+        let keys = Vec::from_iter(keys.into_iter().map(copy));
         self.transact(move |tx| {
             let keys = keys.clone();
             async move { tx.get_many(keys).await }
@@ -107,13 +112,13 @@ impl Db {
     }
 
     /// Sets a key's value. The key does not expire, even if it had a deadline.
-    pub fn put<K: Into<Vec<u8>>, V: Into<Vec<u8>>>(
+    pub fn put<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         key: K,
         value: V,
     ) -> Request<impl Future<Output = Result<()>> + Send + use<K, V>> {
-        let key = Bytes::from(key.into());
-        let value = Bytes::from(value.into());
+        let key = copy(key);
+        let value = copy(value);
         self.transact(move |tx| {
             tx.set(key.clone(), value.clone(), None);
             ready(Ok(()))
@@ -121,13 +126,13 @@ impl Db {
     }
 
     /// Sets a key's value, and lets the key expire after `lifetime`, by the hosts' date.
-    pub fn put_for<K: Into<Vec<u8>>, V: Into<Vec<u8>>>(
+    pub fn put_for<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         key: K,
         value: V,
         lifetime: Duration,
     ) -> Request<impl Future<Output = Result<()>> + Send + use<K, V>> {
-        let row: (Vec<u8>, Vec<u8>) = (key.into(), value.into());
+        let row = (copy(key), copy(value));
         self.transact(move |tx| {
             let (key, value) = row.clone();
             async move { tx.put_for(key, value, lifetime).await }
@@ -135,10 +140,10 @@ impl Db {
     }
 
     /// Deletes a key, if it exists.
-    pub fn delete<K: Into<Vec<u8>>>(&self, key: K) -> Request<impl Future<Output = Result<()>> + Send + use<K>> {
-        let key: Vec<u8> = key.into();
+    pub fn delete<K: AsRef<[u8]>>(&self, key: K) -> Request<impl Future<Output = Result<()>> + Send + use<K>> {
+        let key = copy(key);
         self.transact(move |tx| {
-            tx.delete(key.clone());
+            tx.delete(&key);
             ready(Ok(()))
         })
     }
@@ -161,7 +166,7 @@ impl Db {
                 let longest = page.iter().map(|entry| entry.key.len()).fold(1, usize::max);
                 for entries in page.chunks(limits::KEYS_BYTES_MAX / longest) {
                     let deletion = db.transact(|tx| {
-                        entries.iter().for_each(|entry| tx.delete(entry.key.clone()));
+                        entries.iter().for_each(|entry| tx.delete(&entry.key));
                         ready(Ok(()))
                     });
                     deletion.await.map_err(|error| in_part(error, has_deleted))?;
@@ -188,18 +193,18 @@ impl Db {
     }
 
     /// Makes a range start at `key`, to spread a load before the data has grown. See [`Ranges::split_at`].
-    pub fn split_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
-        self.ranges.split_at(key)
+    pub fn split_at(&self, key: impl AsRef<[u8]>) -> Call<()> {
+        self.ranges.split_at(key.as_ref())
     }
 
     /// Undoes [`split_at`](Self::split_at), so that the ranges may merge. See [`Ranges::release_boundary`].
-    pub fn release_boundary(&self, key: impl Into<Vec<u8>>) -> Call<()> {
-        self.ranges.release_boundary(key)
+    pub fn release_boundary(&self, key: impl AsRef<[u8]>) -> Call<()> {
+        self.ranges.release_boundary(key.as_ref())
     }
 
     /// Merges the range that starts at `key` into its left neighbour. See [`Ranges::merge_at`].
-    pub fn merge_at(&self, key: impl Into<Vec<u8>>) -> Call<()> {
-        self.ranges.merge_at(key)
+    pub fn merge_at(&self, key: impl AsRef<[u8]>) -> Call<()> {
+        self.ranges.merge_at(key.as_ref())
     }
 }
 

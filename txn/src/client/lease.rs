@@ -1,12 +1,15 @@
 //! `Lease`: a key that expires unless its holder renews it.
 
 use super::transact::transact;
-use super::{Db, Request, Tx};
+use super::{Db, Request, Tx, copy};
 use crate::entry::Version;
 use crate::error::{Error, ErrorKind, Result};
+use longboat_ranges::Bytes;
 use std::time::Duration;
 
 /// A lock that expires, from [`Db::acquire`]. Dropping the value does not release the lease.
+///
+/// Writing another value to the key also ends the lease.
 ///
 /// A holder can lose its lease without noticing, for example while its process is paused. So let each transaction of
 /// the holder [require](Tx::require) the lease. Send the [token](Self::token) with requests to other systems, so that
@@ -14,8 +17,8 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub struct Lease {
     db: Db,
-    key: Vec<u8>,
-    value: Vec<u8>,
+    key: Bytes,
+    value: Bytes,
     lifetime: Duration,
     token: Version,
 }
@@ -25,14 +28,14 @@ impl Db {
     ///
     /// # Errors
     /// After an unknown outcome, the key may exist without a holder until it expires.
-    pub fn acquire<K: Into<Vec<u8>>, V: Into<Vec<u8>>>(
+    pub fn acquire<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         key: K,
         value: V,
         lifetime: Duration,
     ) -> Request<impl Future<Output = Result<Option<Lease>>> + Send + use<K, V>> {
         let lease =
-            Lease { db: self.clone(), key: key.into(), value: value.into(), lifetime, token: Version::UNCOMMITTED };
+            Lease { db: self.clone(), key: copy(key), value: copy(value), lifetime, token: Version::UNCOMMITTED };
         Request::new(async move {
             let create = |tx: Tx| {
                 let lease = lease.clone();
@@ -76,7 +79,7 @@ impl Lease {
         let Self { db, key, token, .. } = self;
         let deletion = db.transact(move |tx| {
             let key = key.clone();
-            async move { tx.require(key.clone(), token).await.map(|()| tx.delete(key)) }
+            async move { tx.require(&key, token).await.map(|()| tx.delete(key)) }
         });
         Request::new(async {
             match deletion.await {
@@ -87,6 +90,6 @@ impl Lease {
     }
 
     async fn put(&self, tx: &Tx) -> Result<()> {
-        tx.put_for(self.key(), &self.value[..], self.lifetime).await
+        tx.put_for(self.key(), &self.value, self.lifetime).await
     }
 }

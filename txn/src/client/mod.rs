@@ -9,6 +9,7 @@ mod reader;
 mod request;
 pub(crate) mod resolve;
 mod scan;
+mod scanned;
 pub(crate) mod sender;
 #[cfg(feature = "steps")]
 pub mod steps;
@@ -23,3 +24,8 @@ pub use lease::Lease;
 pub use request::Request;
 pub use scan::Scan;
 pub use tx::Tx;
+
+/// Copies a key or a value of the application.
+fn copy(bytes: impl AsRef<[u8]>) -> longboat_ranges::Bytes {
+    longboat_ranges::Bytes::copy_from_slice(bytes.as_ref())
+}

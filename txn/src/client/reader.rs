@@ -3,6 +3,7 @@
 //! Invariant: once [`Reader::confirm`] has succeeded, all stamps have held at one instant during the read.
 
 use super::resolve::clear;
+use super::scanned::divide;
 use super::sender::Sender;
 use crate::error::{Error, Result};
 use crate::machine::queries::{Answer, Found, Query, Read, Wanted};
@@ -18,7 +19,7 @@ pub(super) struct Reader<'a> {
     /// The stamps from this index on were all valid at one moment. That moment is later than the reads of all other
     /// stamps.
     newest: usize,
-    /// The date in the last answer.
+    /// The latest date in an answer.
     today: Option<Date>,
 }
 
@@ -63,7 +64,7 @@ impl<'a> Reader<'a> {
             obstacles.push(found.obstacles);
         }
         if is_parallel {
-            self.newest = self.stamps.as_ref().map_or(0, Vec::len);
+            self.doubt_all();
         }
         self.clear(obstacles).await.map(|()| heads)
     }
@@ -81,12 +82,7 @@ impl<'a> Reader<'a> {
         let has_checked = !checked.is_empty();
         let wanted = Wanted::Page { span: part.clone(), is_reverse, rows_max };
         let Some(found) = self.ask(wanted, checked).await? else { return Ok(Vec::new()) };
-        let edge = found.boundary.as_deref().or(if is_reverse { Some(part.start()) } else { part.end() });
-        let (covered, rest) = match edge {
-            Some(edge) if is_reverse => (Span::from(edge..), Span::from(..edge)),
-            Some(edge) => (Span::from(..edge), Span::from(edge..)),
-            None => (Span::ALL, Span::from(..[])),
-        };
+        let (covered, rest) = divide(&part, found.boundary.as_deref(), is_reverse);
         let stamp = Stamp::Span { span: part.intersection(&covered), at: found.at, heads: found.heads.len() };
         self.note(&found, has_checked, Some(stamp).filter(|stamp| !stamp.span().is_empty()));
         self.clear(vec![found.obstacles]).await?;
@@ -98,6 +94,11 @@ impl<'a> Reader<'a> {
     pub(super) async fn confirm(self) -> Result<Vec<Stamp>> {
         let mut stamps = self.stamps.unwrap_or_default();
         confirm(self.sender, &mut stamps, self.newest, None).await.map(|()| stamps)
+    }
+
+    /// Makes [`confirm`](Self::confirm) test the newest stamps too.
+    pub(super) fn doubt_all(&mut self) {
+        self.newest = self.stamps.as_ref().map_or(0, Vec::len);
     }
 
     fn has_stamps(&self) -> bool {
@@ -116,7 +117,7 @@ impl<'a> Reader<'a> {
     }
 
     fn note(&mut self, found: &Found, has_checked: bool, new: impl IntoIterator<Item = Stamp>) {
-        self.today = Some(found.today);
+        self.today = self.today.max(Some(found.today));
         let Some(stamps) = &mut self.stamps else { return };
         if has_checked {
             stamps.iter_mut().for_each(|stamp| stamp.refresh(found.at));

@@ -10,6 +10,8 @@ use crate::error::Result;
 use longboat_ranges::Span;
 use std::collections::VecDeque;
 
+const DEFAULT_PAGE_ROWS: usize = 1_000;
+
 /// The entries of a span, from [`Db::scan`]. It is a blocking [`Iterator`]; async code calls [`Scan::next_page`].
 ///
 /// Each page has only committed values, from one instant. A scan returns every key that existed during the whole scan,
@@ -30,7 +32,14 @@ pub struct Scan {
 
 impl Scan {
     pub(super) fn new(db: Db, span: Span) -> Self {
-        Self { db, rest: span, fetched: VecDeque::new(), is_reverse: false, page_rows: usize::MAX, has_failed: false }
+        Self {
+            db,
+            rest: span,
+            fetched: VecDeque::new(),
+            is_reverse: false,
+            page_rows: DEFAULT_PAGE_ROWS,
+            has_failed: false,
+        }
     }
 
     /// Returns the remaining entries in descending order.
@@ -38,8 +47,8 @@ impl Scan {
         Self { rest: self.remaining(), fetched: VecDeque::new(), is_reverse: true, ..self }
     }
 
-    /// Sets the maximum number of entries in a page, at least 1. A page also ends after 1,000 entries, after 1 MiB, and
-    /// at the end of a range.
+    /// Sets the maximum number of entries in a page, at least 1. The default is 1,000. A page also ends after about
+    /// 10,000 entries, after 1 MiB, and at the end of a range.
     pub fn page_rows(self, rows: u32) -> Self {
         Self { page_rows: rows.max(1) as usize, ..self }
     }

@@ -93,7 +93,7 @@ impl Sender {
     }
 
     /// The range in which a walk over `span` probably begins.
-    pub(crate) async fn first_range(&self, span: &Span, is_reverse: bool) -> Result<Span> {
+    pub(super) async fn first_range(&self, span: &Span, is_reverse: bool) -> Result<Span> {
         if is_reverse { Ok(self.timed()?.span_before(span.end()).await?) } else { self.range_at(span.start()).await }
     }
 

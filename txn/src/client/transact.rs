@@ -16,6 +16,8 @@ use std::time::Duration;
 const BACKOFF_MIN: Duration = Duration::from_micros(500);
 /// The longest pause doubles this many times, but never exceeds [`BACKOFF_MAX`].
 const DOUBLINGS_MAX: u32 = 5;
+/// An attempt that has failed in a read has hindered no other transaction, and needs many tries to meet a quiet moment.
+const READ_DOUBLINGS_MAX: u32 = 1;
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 /// Returns the closure's value, and the commit's position if `reports_position`.
@@ -28,38 +30,32 @@ pub(super) async fn transact<T, E: From<Error>, F: Future<Output = Result<T, E>>
     let mut conflicts = 0;
     loop {
         let began = sender.now();
-        let tx = Tx::new(sender.clone());
+        let tx = Tx::new(sender.clone(), conflicts);
         let result = closure(tx.clone()).await;
-        let locks = match (tx.end(), result) {
-            (Err(error), _) if error.kind == ErrorKind::Conflict => Locks::new(),
+        let plan = tx.end(result.is_ok()).await;
+        let (locks, doublings) = match (plan, result) {
+            (Err(error), _) if error.kind == ErrorKind::Conflict => (Locks::new(), READ_DOUBLINGS_MAX),
             (_, Err(error)) => return Err(error),
             (Err(error), Ok(_)) => return Err(error.into()),
             (Ok(plan), Ok(value)) => match commit(&sender, plan, reports_position).await {
                 Ok(Outcome::Committed(position)) => return Ok((value, position)),
-                Ok(Outcome::Conflict(locks)) => locks,
-                Err(error) => return Err(after_conflicts(error, conflicts).into()),
+                Ok(Outcome::Conflict(locks)) => (locks, DOUBLINGS_MAX),
+                Err(error) => return Err(error.after_conflicts(conflicts).into()),
             },
         };
         let attempt = sender.now().saturating_sub(began);
-        let waited = Box::pin(back_off(&sender, locks, attempt, conflicts));
+        let waited = Box::pin(back_off(&sender, locks, attempt, conflicts.min(doublings)));
         conflicts += 1;
-        waited.await.map_err(|error| after_conflicts(error, conflicts))?;
+        waited.await.map_err(|error| error.after_conflicts(conflicts))?;
     }
 }
 
 /// Waits for the locks, and then for a random time, so that the same transactions do not meet again.
-async fn back_off(sender: &Sender, locks: Locks, attempt: Duration, conflicts: u32) -> Result<()> {
+async fn back_off(sender: &Sender, locks: Locks, attempt: Duration, doublings: u32) -> Result<()> {
     clear(sender, Obstacles { locks, expired: Vec::new() }).await?;
-    let longest = BACKOFF_MAX.min(attempt.max(BACKOFF_MIN) * (1 << conflicts.min(DOUBLINGS_MAX)));
+    let longest = BACKOFF_MAX.min(attempt.max(BACKOFF_MIN) * (1 << doublings));
     // The clock is the seed, so that a simulation repeats its pauses.
     let seed = (sender.now().as_nanos() as u64).rotate_left(32) ^ sender.db().pauses.fetch_add(1, Ordering::Relaxed);
     sender.pause(longest.mul_f64(fastrand::Rng::with_seed(seed).f64())).await?;
     sender.remaining().map(drop)
-}
-
-fn after_conflicts(mut error: Error, conflicts: u32) -> Error {
-    if error.kind == ErrorKind::Timeout && conflicts > 0 {
-        error.detail += &format!("; {conflicts} of its attempts have conflicted with other transactions");
-    }
-    error
 }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a read returns only once this read and all earlier reads are known to have been valid at one instant.
 
+use super::copy;
 use super::reader::{Reader, confirm};
 use super::sender::Sender;
 use super::workspace::{Plan, Workspace};
@@ -17,8 +18,10 @@ use std::time::{Duration, SystemTime};
 
 /// One attempt of a transaction, which [`Db::transact`](crate::Db::transact) passes to its closure.
 ///
-/// Reads see the attempt's own writes. Apart from these writes, all reads together see one state that has existed, even
-/// in an attempt that is rerun. Writes stay in memory until the closure returns. A write that exceeds a
+/// Reads see the attempt's own writes, even if their deadlines have passed. Apart from these writes, all reads together
+/// see one state that has existed, even in an attempt that is rerun.
+///
+/// Writes stay in memory until the closure returns. A write that exceeds a
 /// [limit](crate::limits) makes the transaction fail then.
 ///
 /// Pass the errors of reads on with `?`. A write panics if the closure has already returned.
@@ -27,30 +30,38 @@ pub struct Tx(Arc<Attempt>);
 
 struct Attempt {
     sender: Sender,
+    /// The earlier attempts of the transaction.
+    conflicts: u32,
     workspace: Mutex<Workspace>,
 }
 
 impl Tx {
-    pub(super) fn new(sender: Sender) -> Self {
-        Self(Arc::new(Attempt { sender, workspace: Mutex::default() }))
+    pub(super) fn new(sender: Sender, conflicts: u32) -> Self {
+        Self(Arc::new(Attempt { sender, conflicts, workspace: Mutex::default() }))
     }
 
-    pub(super) fn end(&self) -> Result<Plan> {
-        self.workspace().end(self.0.sender.now())
+    /// Ends the attempt. If it `commits`, what it has read must not have expired meanwhile.
+    pub(super) async fn end(&self, commits: bool) -> Result<Plan> {
+        let now = self.0.sender.now();
+        let overdue = self.workspace().take_overdue(now);
+        let must_expire = commits && !overdue.is_empty() && self.workspace().has_writes();
+        let expired = if must_expire { Box::pin(self.expire(overdue)).await } else { Ok(()) };
+        let plan = self.workspace().end(now)?;
+        expired.map(|()| plan)
     }
 
     /// Returns a key's value.
-    pub async fn get(&self, key: impl Into<Vec<u8>>) -> Result<Option<Vec<u8>>> {
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         Ok(self.entry(key).await?.map(|entry| entry.value))
     }
 
     /// Returns a key's value, versions and expiry.
-    pub async fn entry(&self, key: impl Into<Vec<u8>>) -> Result<Option<Entry>> {
+    pub async fn entry(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         Ok(self.entries([key]).await?.pop().flatten())
     }
 
     /// Returns the value of each key. The keys are read in parallel, so this is much faster than a `get` per key.
-    pub fn get_many<K: Into<Vec<u8>>, I: IntoIterator<Item = K>>(
+    pub fn get_many<K: AsRef<[u8]>, I: IntoIterator<Item = K>>(
         &self,
         keys: I,
     ) -> impl Future<Output = Result<Vec<Option<Vec<u8>>>>> + Send + use<'_, K, I> {
@@ -59,11 +70,11 @@ impl Tx {
     }
 
     /// Like [`get_many`](Self::get_many), with versions and expiry.
-    pub fn entries<K: Into<Vec<u8>>, I: IntoIterator<Item = K>>(
+    pub fn entries<K: AsRef<[u8]>, I: IntoIterator<Item = K>>(
         &self,
         keys: I,
     ) -> impl Future<Output = Result<Vec<Option<Entry>>>> + Send + use<'_, K, I> {
-        let keys = Vec::from_iter(keys.into_iter().map(|key| Bytes::from(key.into())));
+        let keys = Vec::from_iter(keys.into_iter().map(copy));
         async { self.noting(self.read_entries(keys).await) }
     }
 
@@ -79,32 +90,27 @@ impl Tx {
     }
 
     /// Sets a key's value. The key does not expire, even if it had a deadline.
-    pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.put_until(key, value, None);
     }
 
     /// Sets a key's value, and when the key expires. The deadline is by the hosts' date, so compute it from
     /// [`now`](Self::now), or pass on an [`Entry::expires_at`].
-    pub fn put_until(
-        &self,
-        key: impl Into<Vec<u8>>,
-        value: impl Into<Vec<u8>>,
-        deadline: impl Into<Option<SystemTime>>,
-    ) {
-        self.set(key.into().into(), value.into().into(), deadline.into().map(Date::of));
+    pub fn put_until(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, deadline: impl Into<Option<SystemTime>>) {
+        self.set(copy(key), copy(value), deadline.into().map(Date::of));
     }
 
     /// Sets a key's value, and lets the key expire `lifetime` from [`now`](Self::now).
-    pub async fn put_for(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lifetime: Duration) -> Result<()> {
-        let key = Bytes::from(key.into());
+    pub async fn put_for(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lifetime: Duration) -> Result<()> {
+        let key = copy(key);
         let deadline = self.date(key.clone()).await?.plus(lifetime);
-        self.set(key, value.into().into(), Some(deadline));
+        self.set(key, copy(value), Some(deadline));
         Ok(())
     }
 
     /// Deletes a key, if it exists.
-    pub fn delete(&self, key: impl Into<Vec<u8>>) {
-        self.workspace().write(key.into().into(), None);
+    pub fn delete(&self, key: impl AsRef<[u8]>) {
+        self.workspace().write(copy(key), None);
     }
 
     /// Returns the date of a host, by which keys expire. The call sends nothing if the attempt has read a key.
@@ -118,8 +124,8 @@ impl Tx {
     ///
     /// # Errors
     /// [`ErrorKind::LeaseLost`] if the lease has expired or was released. The transaction then cannot commit.
-    pub async fn require(&self, key: impl Into<Vec<u8>>, token: Version) -> Result<()> {
-        self.noting(self.read_lease(key.into().into(), token).await)
+    pub async fn require(&self, key: impl AsRef<[u8]>, token: Version) -> Result<()> {
+        self.noting(self.read_lease(copy(key), token).await)
     }
 
     async fn read_lease(&self, key: Bytes, token: Version) -> Result<()> {
@@ -167,33 +173,61 @@ impl Tx {
         let mut reader = Reader::stamped(&self.0.sender, stamps);
         let mut entries = Vec::new();
         let mut rows_max = limit;
+        let mut pages = Vec::new();
         while entries.len() < limit && !span.is_empty() {
             let before = span.clone();
-            let heads = reader.page(&mut span, is_reverse, rows_max).await?;
+            let known = self.workspace().scan_again(&mut span, is_reverse, limit - entries.len());
+            let is_new = known.is_none();
+            let heads = match known {
+                Some(heads) => heads,
+                None => reader.page(&mut span, is_reverse, rows_max).await?,
+            };
+            let covered = covered(&before, &span, is_reverse);
             let mut workspace = self.workspace();
-            workspace.count(&heads, true)?;
+            let page = overlay(&workspace, &heads, &covered, is_reverse);
             let stored = heads.len();
-            let page = overlay(&workspace, heads, &before, &span, is_reverse);
+            if is_new && !covered.is_empty() {
+                workspace.count(&heads, true)?;
+                pages.push((covered, heads));
+            }
             // The attempt's own deletions hide stored keys. Without growing pages, each hidden key would cost a query.
             let growth = if page.len() < stored { 2 * stored } else { 0 };
             entries.extend(page);
             rows_max = limit.saturating_sub(entries.len()).max(growth);
         }
         entries.truncate(limit);
-        self.end_read(earlier, reader).await.map(|_| entries)
+        self.end_read(earlier, reader).await?;
+        self.workspace().note_scanned(pages);
+        Ok(entries)
     }
 
     /// Confirms a read, and keeps its stamps. Returns the index of its first stamp.
-    async fn end_read(&self, earlier: usize, reader: Reader<'_>) -> Result<usize> {
+    async fn end_read(&self, earlier: usize, mut reader: Reader<'_>) -> Result<usize> {
         let sender = &self.0.sender;
         if let Some(today) = reader.today() {
             self.workspace().learn_date(today, sender.now());
+        }
+        // This read may have missed a key that has expired. A key with the same deadline must then be gone too.
+        let overdue = self.workspace().take_overdue(sender.now());
+        if !overdue.is_empty() {
+            Box::pin(self.expire(overdue)).await?;
+            reader.doubt_all();
         }
         let stamps = reader.confirm().await?;
         let added = stamps.len() - earlier;
         let Some(mut all) = self.workspace().end_read(earlier, stamps)? else { return Ok(earlier) };
         let count = all.len();
         confirm(sender, &mut all, count, None).await.map(|()| count - added)
+    }
+
+    /// Reads `keys` outside the attempt. That deletes the keys that have expired, so their stamps fail.
+    async fn expire(&self, mut keys: Vec<Bytes>) -> Result<()> {
+        let mut reader = Reader::plain(&self.0.sender);
+        while !keys.is_empty() {
+            let heads = reader.some_keys(&mut keys).await?;
+            self.workspace().note_deadlines(&heads);
+        }
+        Ok(())
     }
 
     /// The date of the last answer, or else of a host that has `key`.
@@ -213,7 +247,9 @@ impl Tx {
     }
 
     fn noting<T>(&self, result: Result<T>) -> Result<T> {
-        result.inspect_err(|error| self.workspace().note_error(error))
+        result
+            .map_err(|error| error.after_conflicts(self.0.conflicts))
+            .inspect_err(|it| self.workspace().note_error(it))
     }
 
     fn workspace(&self) -> MutexGuard<'_, Workspace> {
@@ -221,16 +257,20 @@ impl Tx {
     }
 }
 
-/// Lays the attempt's writes over a page, which covers the keys of `span` that are not in `rest`.
-fn overlay(workspace: &Workspace, heads: Vec<(Bytes, Head)>, span: &Span, rest: &Span, is_reverse: bool) -> Vec<Entry> {
-    let covered = match (rest.is_empty(), is_reverse) {
+/// The keys that a page has passed: the keys of `span` that are not in `rest`.
+fn covered(span: &Span, rest: &Span, is_reverse: bool) -> Span {
+    match (rest.is_empty(), is_reverse) {
         (true, _) => span.clone(),
         (false, false) => Span::from(span.start()..rest.start()),
         (false, true) => rest.end().map_or(Span::from(..[]), |end| span.intersection(&Span::from(end..))),
-    };
-    let stored = heads.into_iter().filter(|(key, _)| workspace.written(key).is_none());
-    let mut entries = Vec::from_iter(stored.map(|(key, head)| Entry::stored(key, head)));
-    let own = workspace.written_in(&covered);
+    }
+}
+
+/// Lays the attempt's writes over the heads of a page.
+fn overlay(workspace: &Workspace, heads: &[(Bytes, Head)], covered: &Span, is_reverse: bool) -> Vec<Entry> {
+    let stored = heads.iter().filter(|(key, _)| workspace.written(key).is_none());
+    let mut entries = Vec::from_iter(stored.map(|(key, head)| Entry::stored(key.clone(), head.clone())));
+    let own = workspace.written_in(covered);
     entries.extend(own.filter_map(|(key, value)| Some(Entry::uncommitted(key.clone(), value.clone()?))));
     entries.sort_by(|one, other| if is_reverse { other.key.cmp(&one.key) } else { one.key.cmp(&other.key) });
     entries

@@ -3,14 +3,14 @@
 //! Invariants: an attempt stays within its limits. After a conflict or an exceeded limit, the attempt cannot commit,
 //! whatever its closure does with the error.
 
+use super::scanned::{Scanned, bounds};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{
     self, KEYS_BYTES_MAX, READ_BYTES_MAX, READ_CALLS_MAX, ROWS_MAX, VALUE_BYTES_MAX, WRITTEN_BYTES_MAX,
 };
 use crate::machine::{Date, Head, Stamp, Value, Write};
 use longboat_ranges::{Bytes, Position, Span};
-use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 #[derive(Default)]
@@ -18,6 +18,9 @@ pub(super) struct Workspace {
     /// `None` deletes a key.
     writes: BTreeMap<Bytes, Option<Value>>,
     stamps: Vec<Stamp>,
+    scanned: Scanned,
+    /// The keys that the attempt has read and that expire, each after its deadline.
+    deadlines: BTreeSet<(Date, Bytes)>,
     /// A host's date, and the time of the client's clock at which it was learned.
     date: Option<(Date, Duration)>,
     usage: Usage,
@@ -64,6 +67,10 @@ impl Workspace {
         self.check_limits()
     }
 
+    pub(super) fn has_writes(&self) -> bool {
+        !self.writes.is_empty()
+    }
+
     /// The attempt's own write of `key`, if there is such a write.
     pub(super) fn written(&self, key: &[u8]) -> Option<&Option<Value>> {
         self.writes.get(key)
@@ -71,8 +78,7 @@ impl Workspace {
 
     /// The attempt's own writes in `span`, in ascending order.
     pub(super) fn written_in(&self, span: &Span) -> impl DoubleEndedIterator<Item = (&Bytes, &Option<Value>)> {
-        self.writes
-            .range::<[u8], _>((Bound::Included(span.start()), span.end().map_or(Bound::Unbounded, Bound::Excluded)))
+        self.writes.range::<[u8], _>(bounds(span))
     }
 
     /// A key whose range the attempt needs anyway, or else the empty key.
@@ -100,6 +106,7 @@ impl Workspace {
 
     /// Counts what a query has returned.
     pub(super) fn count(&mut self, heads: &[(Bytes, Head)], is_scan: bool) -> Result<()> {
+        self.note_deadlines(heads);
         self.usage.read_rows += if is_scan { heads.len() } else { 0 };
         self.usage.read_bytes += heads.iter().map(|(key, head)| key.len() + head.value.bytes.len()).sum::<usize>();
         self.check_limits()
@@ -126,6 +133,30 @@ impl Workspace {
         if let Some(stamp) = self.stamps.get_mut(index).filter(|stamp| stamp.key() == Some(&key)) {
             *stamp = Stamp::Life { key, created };
         }
+    }
+
+    /// See [`Scanned::page`]. The page lacks the keys that the attempt has written.
+    pub(super) fn scan_again(&self, span: &mut Span, is_reverse: bool, rows_max: usize) -> Option<Vec<(Bytes, Head)>> {
+        self.scanned.page(span, is_reverse, rows_max, |key| !self.writes.contains_key(key))
+    }
+
+    /// Keeps the pages of a confirmed scan.
+    pub(super) fn note_scanned(&mut self, pages: Vec<(Span, Vec<(Bytes, Head)>)>) {
+        pages.into_iter().for_each(|(span, heads)| self.scanned.add(span, heads));
+    }
+
+    pub(super) fn note_deadlines(&mut self, heads: &[(Bytes, Head)]) {
+        self.deadlines.extend(heads.iter().filter_map(|(key, head)| Some((head.value.deadline?, key.clone()))));
+    }
+
+    /// Removes the deadlines that have passed, and returns their keys in ascending order.
+    pub(super) fn take_overdue(&mut self, now: Duration) -> Vec<Bytes> {
+        let today = self.date(now);
+        let mut keys = BTreeSet::new();
+        while self.deadlines.first().is_some_and(|(deadline, _)| Some(*deadline) <= today) {
+            keys.extend(self.deadlines.pop_first().map(|(_, key)| key));
+        }
+        Vec::from_iter(keys)
     }
 
     pub(super) fn learn_date(&mut self, date: Date, now: Duration) {

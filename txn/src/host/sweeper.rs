@@ -82,10 +82,12 @@ impl Sweeper {
     }
 
     /// Sweeps the first page of `span`, and returns the pause that must follow the page.
-    async fn advance(&mut self, group: GroupId, mut span: Span) -> Duration {
+    async fn advance(&mut self, group: GroupId, span: Span) -> Duration {
         let sender = Sender::new(Db::over(self.ranges.clone()).with_timeout(PAGE_TIMEOUT));
-        let (pause, due_in) = match read_page(&sender, &mut span).await {
-            Ok(swept) => {
+        let mut rest = None;
+        let (pause, due_in) = match read_page(&sender, span).await {
+            Ok(mut swept) => {
+                rest = swept.rest.take();
                 let pause = pause_after(&swept);
                 let due_in = swept.due_in;
                 match clear_page(&sender, swept).await {
@@ -93,32 +95,28 @@ impl Sweeper {
                     Err(error) => failed(group, &error),
                 }
             }
-            Err(error) => {
-                span = Span::from(..[]);
-                failed(group, &error)
-            }
+            Err(error) => failed(group, &error),
         };
         if let Some(pass) = self.passes.get_mut(&group) {
             let due_at = due_in.map(|due_in| self.ranges.now() + due_in.min(DUE_DELAY_MAX));
             pass.due_at = pass.due_at.into_iter().chain(due_at).min();
-            pass.is_running = !span.is_empty();
-            self.queue.extend(pass.is_running.then_some((group, span)));
+            pass.is_running = rest.is_some();
+            match rest {
+                // A range with much to clear must not wait for the pauses of the other ranges.
+                Some(rest) if pause.is_zero() => self.queue.push_front((group, rest)),
+                Some(rest) => self.queue.push_back((group, rest)),
+                None => {}
+            }
         }
         pause
     }
 }
 
-/// Shrinks `span` to the keys after the page.
-async fn read_page(sender: &Sender, span: &mut Span) -> Result<Swept> {
-    let part = span.intersection(&sender.first_range(span, false).await?);
-    match sender.read(Query::Sweep(part.clone())).await? {
-        Some(Answer::Swept(swept)) => {
-            let next = swept.boundary.as_deref().or(part.end());
-            *span = span.intersection(&next.map_or(Span::from(..[]), |next| Span::from(next..)));
-            Ok(swept)
-        }
+async fn read_page(sender: &Sender, span: Span) -> Result<Swept> {
+    match sender.read(Query::Sweep(span)).await? {
+        Some(Answer::Swept(swept)) => Ok(swept),
         Some(_) => Err(Error::unexpected_reply()),
-        // The range has split.
+        // The range has split. Both halves have changed, so they get new passes.
         None => Ok(Swept::default()),
     }
 }

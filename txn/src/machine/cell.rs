@@ -105,10 +105,13 @@ impl Cell {
     /// Replaces the head, or deletes it.
     pub(super) fn set(&mut self, rows: &mut Rows<'_>, value: Option<Value>) -> Result<(), Abort> {
         let version = rows.position()?;
-        let created = self.head.take().map(|head| head.created);
-        match (value, created) {
-            (Some(value), _) => self.head = Some(Head { value, version, created: created.unwrap_or(version) }),
-            (None, Some(created)) => rows.raise_mark(created),
+        match (value, self.head.take()) {
+            (Some(value), old) => {
+                // A command cannot tell whether a deadline has passed. So only a renewal continues a lease.
+                let continued = old.filter(|old| old.value.deadline.is_none() || old.value.bytes == value.bytes);
+                self.head = Some(Head { value, version, created: continued.map_or(version, |old| old.created) });
+            }
+            (None, Some(old)) => rows.raise_mark(old.created),
             (None, None) => {}
         }
         Ok(())

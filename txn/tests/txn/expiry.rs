@@ -99,3 +99,74 @@ fn a_jump_of_the_dates_neither_divides_a_transaction_nor_prolongs_its_locks() {
         assert_eq!(script.values(["a", "z"]), [1, 1]);
     }
 }
+
+#[test]
+fn a_transaction_does_not_commit_after_its_lease_has_expired_unnoticed() {
+    for boundaries in [&[][..], &["q"]] {
+        let script = Script::start(boundaries);
+        let lease = script.run(script.db.acquire("lock", "first", LIFETIME / 10)).unwrap().unwrap();
+        let session = script.begin();
+        script.run(session.tx.require(lease.key(), lease.token())).unwrap();
+        session.put("z", 1);
+        script.pass(201 * MILLI);
+        assert!(!script.commit(session));
+    }
+}
+
+#[test]
+fn a_transaction_outlasts_the_deadline_of_a_lease_that_is_renewed() {
+    let script = Script::start(&[]);
+    let lease = script.run(script.db.acquire("lock", "first", LIFETIME)).unwrap().unwrap();
+    let session = script.begin();
+    script.run(session.tx.require(lease.key(), lease.token())).unwrap();
+    session.put("z", 1);
+    for _ in 0..3 {
+        script.pass(SECOND);
+        script.run(lease.renew()).unwrap();
+    }
+    assert!(script.commit(session));
+}
+
+#[test]
+fn keys_with_the_same_deadline_expire_together() {
+    for boundaries in [&[][..], &["q"]] {
+        let script = Script::start(boundaries);
+        let both = script.db.transact(async |tx| {
+            let deadline = tx.now().await? + LIFETIME / 10;
+            ["a", "z"].iter().for_each(|key| tx.put_until(key, [1], deadline));
+            Ok::<_, Error>(())
+        });
+        script.run(both).unwrap();
+        let session = script.begin();
+        assert_eq!(script.get(&session, "a"), Some(1));
+        script.pass(201 * MILLI);
+        assert_eq!(script.run(session.tx.get("z")).map_err(|error| error.kind), Err(ErrorKind::Conflict));
+    }
+}
+
+#[test]
+fn a_write_without_a_read_does_not_revive_an_expired_lease() {
+    let script = Script::start(&[]);
+    let lease = script.run(script.db.acquire("lock", "first", LIFETIME / 10)).unwrap().unwrap();
+    script.pass(201 * MILLI);
+    script.run(script.db.put_for("lock", "second", LIFETIME)).unwrap();
+    assert_eq!(script.run(lease.renew()).map_err(|error| error.kind), Err(ErrorKind::LeaseLost));
+}
+
+#[test]
+fn the_sweeper_keeps_up_with_ascending_keys_beside_quiet_ranges() {
+    let script = Script::start(&["b", "c", "d", "e", "f", "g", "log"]);
+    // Twice the rate at which the sweeper visits live rows.
+    for batch in 0..60 {
+        let append = script.db.transact(async |tx| {
+            let deadline = tx.now().await? + LIFETIME / 2;
+            (0..2_000).for_each(|row| tx.put_until(format!("log{batch:02}{row:04}"), "", deadline));
+            Ok::<_, Error>(())
+        });
+        script.run(append).unwrap();
+        script.run(script.db.put([b'a' + batch % 7], "")).unwrap();
+        script.pass(200 * MILLI);
+    }
+    let stored = script.leftovers().deadlines;
+    assert!(stored < 50_000, "{stored} of 120,000 keys are stored");
+}

@@ -67,3 +67,23 @@ fn each_size_has_a_limit() {
     db.delete_span(..).wait().unwrap();
     assert_eq!(db.scan(..).count(), 0);
 }
+
+#[test]
+fn a_transaction_that_empties_a_queue_reads_each_key_once() {
+    let (_hosts, db) = start(1, store(), &["00100"]);
+    let fill = db.transact(async |tx| {
+        numbered(400).for_each(|key| tx.put(&key, &key));
+        Ok::<_, Error>(())
+    });
+    fill.wait().unwrap();
+    let drain = db.transact(async |tx| {
+        let mut taken = Vec::new();
+        while let Some(entry) = tx.scan(.., 1).await?.pop() {
+            tx.delete(&entry.key);
+            taken.push(String::from_utf8(entry.value).unwrap());
+        }
+        Ok::<_, Error>(taken)
+    });
+    assert_eq!(drain.wait().unwrap(), Vec::from_iter(numbered(400)));
+    assert_eq!(db.scan(..).count(), 0);
+}

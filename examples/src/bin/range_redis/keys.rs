@@ -35,6 +35,8 @@ pub(crate) enum Expiry {
     Never,
     In(i64),
     At(i64),
+    /// The deadline of a key that the command has read. That key stays alive until the end of the transaction.
+    Kept(i64),
 }
 
 impl Keys<'_> {
@@ -120,6 +122,9 @@ impl Keys<'_> {
             (Self::Plain { plain, .. }, _) => return Err(plain.refusal("expiry")),
             (Self::Transaction { tx, .. }, Expiry::Never) => tx.put(key, bytes),
             (Self::Transaction { tx, .. }, Expiry::In(lifetime)) => tx.put_for(key, bytes, duration(lifetime)).await?,
+            (Self::Transaction { tx, .. }, Expiry::Kept(date)) => {
+                tx.put_until(key, bytes, SystemTime::UNIX_EPOCH + duration(date));
+            }
             (Self::Transaction { tx, .. }, Expiry::At(date)) => {
                 tx.put_until(key, bytes, SystemTime::UNIX_EPOCH + duration(date));
                 if date <= self.now().await? {
@@ -203,7 +208,7 @@ impl Value {
 
     /// The expiry that keeps the deadline of `value`.
     pub(crate) fn kept_expiry(value: Option<&Self>) -> Expiry {
-        value.and_then(|value| value.expires_at).map_or(Expiry::Never, Expiry::At)
+        value.and_then(|value| value.expires_at).map_or(Expiry::Never, Expiry::Kept)
     }
 }
 

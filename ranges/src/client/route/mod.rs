@@ -105,6 +105,10 @@ impl<'a> Deadline<'a> {
         Self { rpc, began, at, backoff: BACKOFF_MIN, attempt_timeout: ATTEMPT_TIMEOUT, brief, reason: None }
     }
 
+    pub(crate) fn end(&self) -> Time {
+        self.at
+    }
+
     pub(crate) fn remaining(&self) -> Duration {
         Duration::from_nanos(self.at.nanos_since(self.rpc.now()))
     }

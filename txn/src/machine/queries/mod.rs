@@ -12,8 +12,7 @@ use super::{Date, TxnId};
 use longboat_ranges::{Abort, Bytes, Rows, Span};
 use serde::{Deserialize, Serialize};
 
-/// A query ends after it has visited this many rows, or rows of this size.
-const PAGE_ROWS: usize = 1_000;
+/// A query ends after it has visited rows of this size.
 const PAGE_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -3,7 +3,8 @@
 //! Invariant: a read never passes a lock or an expired key. The read ends at such a key, and reports the obstacles of
 //! its page.
 
-use super::{PAGE_BYTES, PAGE_ROWS};
+use super::PAGE_BYTES;
+use crate::limits::ROWS_MAX;
 use crate::machine::{Cell, Date, Head, Obstacles, Stamp, TxnId, hull, successor};
 use longboat_ranges::{Abort, Bytes, Position, Row, Rows, Span};
 use serde::{Deserialize, Serialize};
@@ -84,6 +85,7 @@ impl Read {
 }
 
 impl Found {
+    /// A page may have all rows that a transaction may read, because a write between two pages causes a conflict.
     fn fill(
         &mut self,
         rows: impl Iterator<Item = Result<(Bytes, Vec<u8>), Abort>>,
@@ -106,7 +108,7 @@ impl Found {
             } else if self.boundary.is_none() {
                 self.heads.extend(cell.head.map(|head| (key.clone(), head)));
             }
-            if possible_heads >= rows_max || visited >= PAGE_ROWS || bytes >= PAGE_BYTES {
+            if possible_heads >= rows_max || visited > ROWS_MAX || bytes >= PAGE_BYTES {
                 self.boundary.get_or_insert_with(|| boundary(&key, true));
                 break;
             }

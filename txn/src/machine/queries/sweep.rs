@@ -1,6 +1,6 @@
 //! `Swept`: the old locks, old records and expired keys in one page of a range.
 
-use super::{PAGE_BYTES, PAGE_ROWS};
+use super::PAGE_BYTES;
 use crate::machine::{Cell, Date, Locks, Obstacles, TxnId, successor};
 use longboat_ranges::{Abort, Bytes, Rows, Span};
 use serde::{Deserialize, Serialize};
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 /// The age until which a lock or a record is left to its transaction's client.
 const GRACE: Duration = Duration::from_secs(5);
+const PAGE_ROWS: usize = 1_000;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Swept {
@@ -17,8 +18,8 @@ pub(crate) struct Swept {
     /// The number and the size of the visited rows.
     pub(crate) rows: usize,
     pub(crate) bytes: usize,
-    /// The first key that the page does not cover, unless the page covers its whole span.
-    pub(crate) boundary: Option<Bytes>,
+    /// The keys after the page, through the last row that the span has now. So a pass does not chase ascending keys.
+    pub(crate) rest: Option<Span>,
     /// How soon another of these rows will need a sweep, even if nothing is written.
     pub(crate) due_in: Option<Duration>,
 }
@@ -27,14 +28,15 @@ impl Swept {
     pub(super) fn of(rows: &Rows<'_>, span: Span) -> Result<Self, Abort> {
         let today = Date::today(rows)?;
         let mut swept = Self::default();
-        for row in rows.scan(span) {
+        for row in rows.scan(&span) {
             let (key, row) = row?;
             let key = Bytes::from(key);
             swept.visit(&key, &Cell::decode(&row)?, today);
             swept.rows += 1;
             swept.bytes += key.len() + row.len();
             if swept.rows >= PAGE_ROWS || swept.bytes >= PAGE_BYTES {
-                swept.boundary = Some(successor(&key).into());
+                let last = rows.scan_back(&span).next().transpose()?;
+                swept.rest = last.map(|(last, _)| Span::from(successor(&key)..=last)).filter(|rest| !rest.is_empty());
                 break;
             }
         }
