@@ -382,9 +382,9 @@ impl ApplyWorker {
             let prepared = prepare(shared, machine, Content::Full, applied)?;
             require_state(shared, machine, prepared)
         });
-        let is_disk_short = self.host.budgets.disk().needs_reclaim();
+        let floor_bytes = self.host.budgets.disk().pin_floor_bytes();
         let capture = prepared.map(|prepared| self.snapshots.capture(shared, meta, prepared));
-        capture.inspect_err(|reason| pin.revoke(reason)).is_ok_and(|capture| pin.captured(capture, is_disk_short))
+        capture.inspect_err(|reason| pin.revoke(reason)).is_ok_and(|capture| pin.captured(capture, floor_bytes))
     }
 
     /// Starts a save. Returns whether the group must wait for it, because its state machine cannot apply while it is

@@ -35,8 +35,8 @@ pub struct StatePin {
 struct State {
     stage: Stage,
     is_unchanged: bool,
-    /// Whether the pin is released when the disk runs short of space.
-    keeps_space: bool,
+    /// The free disk space below which the pin is released. Zero if the pin keeps no data on the disk.
+    floor_bytes: u64,
     /// The export that waits for the capture.
     order: Option<ExportOrder>,
     on_pause: Option<Box<dyn FnOnce() + Send>>,
@@ -147,9 +147,9 @@ impl StatePin {
         self.revoke("the backup has released the pin");
     }
 
-    /// Releases the pin if its view may keep old data on a disk that has run short of space.
-    pub fn yield_space(&self) {
-        if self.state.lock().keeps_space {
+    /// Releases the pin if its view may keep old data on a disk that has only `free_bytes` left, and needs more.
+    pub fn yield_space(&self, free_bytes: u64) {
+        if free_bytes < self.state.lock().floor_bytes {
             self.revoke("the host's disk is short of space");
         }
     }
@@ -212,14 +212,13 @@ impl StatePin {
     }
 
     /// Takes the captured state from the apply worker. Returns whether the worker must pause the state machine.
-    pub(crate) fn captured(&self, capture: Capture, is_disk_short: bool) -> bool {
+    pub(crate) fn captured(&self, capture: Capture, floor_bytes: u64) -> bool {
         let is_paused = capture.prepared.holds_machine();
         let mut state = self.state.lock();
         if !matches!(state.stage, Stage::Capturing) {
             return false;
         }
-        // A host that is short of space already must still be able to take a backup.
-        state.keeps_space = self.kind == MachineKind::OnDisk && !is_disk_short;
+        state.floor_bytes = if self.kind == MachineKind::OnDisk { floor_bytes } else { 0 };
         if let Some(order) = state.order.take() {
             state.stage = Stage::Exported;
             (capture.export)(capture.prepared, order);
@@ -259,8 +258,7 @@ impl GroupShared {
     }
 
     pub(crate) fn add_pin(self: &Arc<Self>, index: Index) -> Arc<StatePin> {
-        let state =
-            State { stage: Stage::Watching, is_unchanged: true, keeps_space: false, order: None, on_pause: None };
+        let state = State { stage: Stage::Watching, is_unchanged: true, floor_bytes: 0, order: None, on_pause: None };
         let pin = Arc::new(StatePin {
             replica: Arc::downgrade(self),
             index,

@@ -340,8 +340,9 @@ impl Session {
     async fn watch(self: Arc<Self>, node: Arc<Node>, moment: Token) {
         while node.sleep(TICK).await.is_ok() && node.rpc().now() < self.state.lock().expires {
             if node.host().budgets.disk().needs_reclaim() {
+                let free_bytes = node.host().budgets.disk_free_bytes().unwrap_or(u64::MAX);
                 let pins = Vec::from_iter(self.state.lock().pins.values().map(|(pin, _)| Arc::clone(pin)));
-                drop(node.on_pool(move || pins.iter().for_each(|pin| pin.yield_space())).await);
+                drop(node.on_pool(move || pins.iter().for_each(|pin| pin.yield_space(free_bytes))).await);
             }
         }
         self.begin_round(u32::MAX);

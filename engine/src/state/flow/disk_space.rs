@@ -79,6 +79,14 @@ impl DiskSpace {
         self.needs_reclaim.load(Ordering::Relaxed)
     }
 
+    /// The free space below which a pin that is taken now must be released. A host that is short of space already can
+    /// still give a backup, but the pin may use only a quarter of the space above the next refusal of writes.
+    pub(crate) fn pin_floor_bytes(&self) -> u64 {
+        let (free, reserve) = (self.free_bytes.load(Ordering::Relaxed), self.reserve_bytes);
+        let refusal = [reserve, reserve / 2].into_iter().find(|&threshold| free >= threshold).unwrap_or(0);
+        (free - (free - refusal) / 4).min(reserve / 2 * 3)
+    }
+
     /// Whether logs may be kept for absent followers.
     pub(crate) fn has_room_for_logs(&self) -> bool {
         self.free_bytes.load(Ordering::Relaxed) >= (4 * self.reserve_bytes).max(LOG_ROOM_BYTES_MIN)
@@ -184,6 +192,17 @@ mod tests {
             space.note(Time::ZERO, free);
             assert_eq!(space.needs_reclaim(), reclaims, "{free}");
         }
+    }
+
+    #[test]
+    fn a_pin_is_released_before_it_makes_the_host_refuse_more_writes() {
+        let space = DiskSpace::new(1000);
+        assert_eq!(space.pin_floor_bytes(), 1500);
+        for (free, floor) in [(9000, 1500), (1400, 1300), (1040, 1030), (1000, 1000), (900, 800), (400, 300)] {
+            space.note(Time::ZERO, free);
+            assert_eq!(space.pin_floor_bytes(), floor, "{free}");
+        }
+        assert_eq!(DiskSpace::new(0).pin_floor_bytes(), 0);
     }
 
     #[test]
