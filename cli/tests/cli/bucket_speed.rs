@@ -102,6 +102,27 @@ fn a_backup_uploads_many_small_exports_or_parts_at_once() {
 }
 
 #[test]
+fn a_repeated_backup_deletes_many_outdated_exports_at_once() {
+    const GROUPS: usize = 8;
+    with_s3(|s3| {
+        let hosts = cluster(&[1000; GROUPS]);
+        let cancel = |at: BackupProgress| match at.phase == BackupPhase::Export && at.groups_done == GROUPS {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
+        };
+        let cancelled = hosts[1].cluster().backup(URL, BackupOptions::default(), cancel).wait();
+        assert!(matches!(cancelled, Err(BackupError::Cancelled)), "{cancelled:?}");
+        for group in 1..=GROUPS as u64 {
+            hosts.put::<Bulk>(1, GroupId(group), 2000);
+        }
+        let is_held = |request: &str| request.starts_with("DELETE") && request.contains("snapshot.meta");
+        s3.inject(move |request| if is_held(request) { Fault::Gather(GROUPS) } else { Fault::None });
+        assert!(back_up(&hosts, URL).unwrap().manifest.is_complete());
+        assert_eq!(s3.keys("p/groups").len(), 2 * GROUPS);
+    });
+}
+
+#[test]
 fn an_export_is_read_back_only_if_the_store_would_take_a_damaged_upload() {
     with_s3(|s3| {
         // Some of these exports end within a few bytes of a chunk's end, so their last chunk overlaps their first

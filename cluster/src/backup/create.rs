@@ -23,7 +23,6 @@ use super::manifest::{ClusterGroup, ClusterManifest};
 use super::progress::Reporter;
 use super::remote::{Sources, nowhere};
 use super::scope::{ClusterScope, check_cluster};
-use super::transfer::SMALL_BYTES;
 use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
     BackupError, BackupGroup, BackupLocation, BackupManifest, BackupPhase, BackupProgress, SkipCause, SkippedGroup,
@@ -274,13 +273,19 @@ fn earlier_exports(
     names.sort_unstable_by_key(|name| (name.group, !name.stale, name.index));
     reporter.begin(BackupPhase::Verify, names.len())?;
     let mut found = BTreeMap::new();
-    // The size of an export is unknown until it is opened, so only small exports are read ahead.
-    let read_ahead = |&name: &ExportName| {
-        let reader = dir.is_bucket().then(|| dir.open_export(name))?.ok()?;
-        (reader.file_bytes() <= SMALL_BYTES).then(|| Export::verify(reader, name))
-    };
-    let done = |&name: &ExportName, read: Option<Result<Export, SnapshotError>>| {
-        let read = read.unwrap_or_else(|| Export::read(dir, name));
+    // The sizes decide how many downloads fit into memory. An export that does not open fails again below.
+    let mut sized = Vec::with_capacity(names.len());
+    if dir.is_bucket() {
+        let size = |&name: &ExportName| dir.open_export(name).map_or(u64::MAX, |reader| reader.file_bytes());
+        let note = |&name: &ExportName, bytes: u64| {
+            sized.push((name, bytes));
+            reporter.tick()
+        };
+        dir.read_each(&names, |_| 0, size, note)?;
+    } else {
+        sized.extend(names.iter().map(|&name| (name, 0)));
+    }
+    let done = |&(name, _): &(ExportName, u64), read: Result<Export, SnapshotError>| {
         let bytes = read.as_ref().map_or(0, |export| export.entry.bytes);
         let record = cluster.record(name.group).filter(|record| !record.is_displaced());
         match read {
@@ -298,7 +303,7 @@ fn earlier_exports(
         }
         reporter.group_done(bytes)
     };
-    dir.read_each(&names, |_| SMALL_BYTES, read_ahead, done)?;
+    dir.read_each(&sized, |&(_, bytes)| bytes, |&(name, _)| Export::read(dir, name), done)?;
     Ok(found)
 }
 

@@ -306,11 +306,9 @@ impl BackupDir {
     pub(super) fn remove_unlisted(&self, listed: impl Iterator<Item = BackupGroup>) -> io::Result<()> {
         let listed: BTreeSet<_> = listed.map(|group| self.export(group.name())).collect();
         for dir in [self.exports(false), self.exports(true)] {
-            for name in self.disk.list(&dir)? {
-                if name.to_string_lossy().starts_with("snapshot-") && !listed.contains(&dir.join(&name)) {
-                    self.disk.remove_dir_all(&dir.join(name))?;
-                }
-            }
+            let mut names = self.disk.list(&dir)?;
+            names.retain(|name| name.to_string_lossy().starts_with("snapshot-") && !listed.contains(&dir.join(name)));
+            self.read_all(&names, |_| 0, |name| self.disk.remove_dir_all(&dir.join(name)))?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Overlaps the round trips of reads from a bucket, within the memory of one large download.
+//! Overlaps the round trips of reads and deletions in a bucket, within the memory of one large download.
 //!
 //! Invariant: a directory is read in order and on the caller's thread, so the simulator stays deterministic.
 
