@@ -68,8 +68,8 @@ pub struct BackupOptions {
     /// and a group that cannot be exported is [skipped](BackupManifest::skipped). **Data that moves between groups
     /// during such a backup may be missing from it.** Default: `false`.
     pub allow_inconsistent: bool,
-    /// How long writes may pause for one try at the moment, up to a minute. A backup makes five tries. A pause usually
-    /// takes a small part of this time. Default: 5 seconds.
+    /// How long writes may pause for one try at the moment, up to a minute. A backup makes up to five tries. A pause
+    /// usually takes a small part of this time. Default: 5 seconds.
     pub pause_max: Duration,
 }
 

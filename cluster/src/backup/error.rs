@@ -138,6 +138,18 @@ pub enum MomentObstacle {
         /// The limit of the pause.
         pause_max: Duration,
     },
+    /// These groups kept changing during a pause, in which these hosts took no part. The pause is not repeated.
+    #[error(
+        "these hosts do not answer this host, so their writes did not pause: {}; these groups kept changing: {}; \
+         reconnect or stop those hosts, or take the backup at a host that reaches them",
+        list(hosts.iter()), list(groups.iter())
+    )]
+    NotPaused {
+        /// The hosts.
+        hosts: Vec<HostId>,
+        /// The groups.
+        groups: Vec<GroupId>,
+    },
     /// These groups were created or deleted during the last pause.
     #[error("these groups were being created or deleted: {}; repeat the backup", list(.0.iter()))]
     Unlisted(Vec<GroupId>),
@@ -152,6 +164,18 @@ pub enum MomentObstacle {
     NotExported(Vec<SkippedGroup>),
 }
 
+impl MomentObstacle {
+    /// Why `groups` were still changing at the end of a pause, which the `silent` hosts have missed.
+    pub(super) fn of_changes(groups: Vec<GroupId>, silent: Vec<HostId>, pause_max: Duration) -> Self {
+        if silent.is_empty() { Self::Changing { groups, pause_max } } else { Self::NotPaused { hosts: silent, groups } }
+    }
+
+    /// Whether another pause would only make writes wait again.
+    pub(super) fn outlasts_pauses(&self) -> bool {
+        matches!(self, Self::NotPaused { .. })
+    }
+}
+
 fn first(skipped: &[SkippedGroup]) -> String {
     skipped.first().map_or_else(String::new, |g| format!(" (group {}: {})", g.group, g.reason))
 }
@@ -161,4 +185,17 @@ pub(super) fn list(items: impl ExactSizeIterator<Item: ToString>) -> String {
     let more = items.len().saturating_sub(LISTED_MAX);
     let text = items.take(LISTED_MAX).map(|item| item.to_string()).collect::<Vec<_>>().join(", ");
     if more == 0 { text } else { format!("{text} and {more} more") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_that_has_missed_a_failed_pause_is_named_and_ends_the_pauses() {
+        let obstacle = |silent| MomentObstacle::of_changes(vec![GroupId(7)], silent, Duration::from_secs(5));
+        assert!(!obstacle(Vec::new()).outlasts_pauses());
+        let missed = obstacle(vec![HostId(3)]);
+        assert!(missed.outlasts_pauses() && missed.to_string().contains("did not pause: 3;"), "{missed}");
+    }
 }

@@ -77,7 +77,7 @@ impl Attempt<'_, '_> {
                 };
                 check_running(node.host())?;
                 pauses += 1;
-                if pauses == PAUSES_MAX {
+                if pauses == PAUSES_MAX || obstacle.outlasts_pauses() {
                     return Err(obstacle.into());
                 }
                 tracing::info!(%obstacle, "the backup has found no moment, and tries again");

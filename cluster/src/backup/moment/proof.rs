@@ -182,6 +182,7 @@ impl<'a> Prover<'a> {
         let pause = Pause::new(self.node, self.lease.moment, scope, limit);
         let mut holding = pause.hold(self.patience);
         let mut awaited = self.answered.clone();
+        let mut silent = Vec::from_iter(&self.node.hosts() - &awaited);
         while !awaited.is_empty()
             && let Some((host, _)) = holding.next().await
         {
@@ -208,7 +209,11 @@ impl<'a> Prover<'a> {
             }
             let is_splitting = changed.iter().any(|group| self.wanted[group].pins().next().is_none());
             if self.node.rpc().now() >= limit || (is_splitting && self.node.sleep(RETRY_DELAY).await.is_err()) {
-                return Err(MomentObstacle::Changing { groups: changed, pause_max });
+                // A split or an install that outlasts the pause is not the fault of a silent host.
+                if changed.iter().all(|group| self.wanted[group].pins().next().is_none()) {
+                    silent.clear();
+                }
+                return Err(MomentObstacle::of_changes(changed, silent, pause_max));
             }
         }
     }
