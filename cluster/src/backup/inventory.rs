@@ -6,12 +6,13 @@ use super::wait::{TICK, Waiter, deadline};
 use super::{BackupError, SkipCause, SkippedGroup};
 use crate::Node;
 use crate::catalog::GroupRecord;
-use crate::ownership::{KeySpace, OwnershipFault};
-use crate::survey::{Consult, Copies, Scope, Sighting, Survey};
+use crate::ownership::{KeySpace, OwnershipFault, gaps, serving_ranges};
+use crate::survey::{Consult, Copies, Detail, Scope, Sighting, Survey};
 use crate::timing::CALL_TIMEOUT;
 use longboat_engine::ReplicaRole;
 use longboat_raft::quorum::is_blocked;
 use longboat_raft::{GroupEpoch, GroupId, GroupIdentity, HostId, Index, Membership, Relation, ReplicaId, stable_hash};
+use longboat_rsm::RangeDescriptor;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +33,7 @@ pub(super) struct Inventory {
     is_conclusive: bool,
     /// The key spaces that the hosts expect.
     spaces: BTreeSet<KeySpace>,
+    serving: BTreeMap<GroupId, RangeDescriptor>,
 }
 
 /// What the replicas of one group have reported.
@@ -129,7 +131,8 @@ impl Inventory {
         let host = node.host();
         let retry_until = deadline(host, node.timing().inventory_retry.min(patience));
         // The backup has read the catalog's groups already.
-        let scope = Scope { grace: GRACE.min(patience), ..Scope::new(CALL_TIMEOUT, Consult::IfSilent(CALL_TIMEOUT)) };
+        let scope = Scope::new(CALL_TIMEOUT, Consult::IfSilent(CALL_TIMEOUT));
+        let scope = Scope { grace: GRACE.min(patience), detail: Detail::Ranges, ..scope };
         // A replica that has just started may not have recovered its snapshot yet.
         let snapshots: BTreeMap<_, _> =
             host.registry.running().iter().map(|own| (own.group, own.published.snapshot())).collect();
@@ -161,7 +164,16 @@ impl Inventory {
         waiter.one(locating).await?;
         let (silent, is_conclusive) = (survey.silent(), survey.is_conclusive(Copies::Quorum));
         let spaces = waiter.one(KeySpace::list(node, &survey, CALL_TIMEOUT)).await?;
-        Ok(Self { groups, hosts: survey.reports.keys().copied().collect(), silent, hiding, is_conclusive, spaces })
+        let hosts = survey.reports.keys().copied().collect();
+        Ok(Self { groups, hosts, silent, hiding, is_conclusive, spaces, serving: serving_ranges(&survey) })
+    }
+
+    /// Whether the factory's ranges serve all its keys, even without the `absent` groups.
+    pub(super) fn is_covered(&self, factory: &str, absent: &BTreeSet<GroupId>) -> bool {
+        let counts = |group: GroupId| !absent.contains(&group) && self.factory(group).as_deref() == Some(factory);
+        let mut ranges = Vec::from_iter(self.serving.iter().map(|(group, range)| (*group, range)));
+        ranges.retain(|(group, _)| counts(*group));
+        !ranges.is_empty() && gaps(ranges.iter().copied()).is_empty()
     }
 
     /// The faults of the key spaces that have no range among the `exported` groups, and whose first group is deleted.

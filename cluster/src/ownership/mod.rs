@@ -270,6 +270,13 @@ pub(crate) fn in_whole_spaces(survey: &Survey) -> BTreeSet<GroupId> {
     ranges.descriptors().filter(|(_, range)| whole.contains(&range.space)).map(|(group, _)| group).collect()
 }
 
+/// The surveyed ranges that serve their keys.
+pub(crate) fn serving_ranges(survey: &Survey) -> BTreeMap<GroupId, RangeDescriptor> {
+    let ranges = Ranges::of(survey);
+    let serving = ranges.descriptors().filter(|(_, range)| range.state.serves());
+    serving.map(|(group, range)| (group, range.clone())).collect()
+}
+
 fn newest<'a>(owners: &[Owner<'a>]) -> &'a Range {
     owners.iter().max_by_key(|(_, range)| range.descriptor.generation).expect("a listed group has a replica").1
 }

@@ -119,3 +119,27 @@ fn the_moment_is_exported_from_other_replicas_if_a_host_restarts() {
     assert!(crate::backup_rows::read(&dir, ..).unwrap() == rows || !has_spares);
     wait_for("the release of the pins", || hosts.iter().all(|host| metric(host, "backup_pins") == Some(0.0)));
 }
+
+#[test]
+fn a_range_without_a_running_replica_is_refused_before_anything_is_exported() {
+    let hosts = default_hosts();
+    found(&hosts[1]).unwrap();
+    create_everywhere(&hosts);
+    kv(&hosts[1]).split_at("m").wait().unwrap();
+    let group = until("the child on every host", || {
+        let ranges = hosts[1].cluster().ranges(TIMEOUT).wait().ok()?.ranges;
+        ranges.get(1).filter(|range| range.hosts.len() == 3).map(|range| range.group)
+    });
+    hosts.iter().for_each(|host| host.stop_replica(group).unwrap());
+    wait_for("the stops", || hosts.iter().all(|host| host.replica(group).is_err()));
+    let mut options = BackupOptions::default();
+    options.barrier_timeout = std::time::Duration::from_millis(300);
+    // The short timeout may also fail the other range, or the read of the catalog.
+    wait_for("the refusal", || {
+        let dir = temp_dir();
+        let outcome = hosts[1].cluster().backup(&dir, options.clone(), |_| ControlFlow::Continue(())).wait();
+        let Err(BackupError::NotOneMoment(MomentObstacle::Unavailable(groups))) = outcome else { return false };
+        assert_eq!(count_files(dir.path().join("groups")), 0);
+        groups.iter().map(|skipped| skipped.group).eq([group])
+    });
+}

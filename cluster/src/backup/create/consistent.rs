@@ -66,7 +66,7 @@ impl Attempt<'_, '_> {
             let readiness = self.waiter.one(prover.prepare(patience.min(node.rpc().until(give_up).max(TICK)))).await?;
             let mut rest = TICK;
             if (readiness.lacking.is_empty() && readiness.is_settled) || node.rpc().now() >= give_up {
-                for group in self.spare_or_refuse(readiness.lacking, earlier)? {
+                for group in self.spare_or_refuse(&survey, readiness.lacking, earlier)? {
                     prover.spare(group);
                 }
                 // Without the waiter, whose callback could keep the writes paused.
@@ -109,18 +109,23 @@ impl Attempt<'_, '_> {
         }
     }
 
-    /// Returns the groups that may have merged into other groups. The exports will show whether they did. Fails for any
+    /// Returns the ranges whose keys other ranges serve, as after a merge. The exports must confirm that. Fails for any
     /// other group.
     fn spare_or_refuse(
         &self,
+        survey: &Inventory,
         lacking: Vec<(SkippedGroup, bool)>,
         earlier: &BTreeMap<GroupId, BackupGroup>,
     ) -> Result<Vec<GroupId>, BackupError> {
         if let Some((failure, _)) = lacking.iter().find(|(failure, _)| earlier.contains_key(&failure.group)) {
             return Err(self.unconfirmed(failure.group, Some(failure)));
         }
+        let absent = BTreeSet::from_iter(lacking.iter().map(|(failure, _)| failure.group));
+        let mut covered = BTreeSet::from_iter(absent.iter().filter_map(|group| self.merging_factory(*group)));
+        covered.retain(|factory| survey.is_covered(factory, &absent));
         let may_be_merged = |(failure, serves): &(SkippedGroup, bool)| {
-            self.selected.is_none() && !serves && self.merging_factory(failure.group).is_some()
+            let is_covered = self.merging_factory(failure.group).is_some_and(|factory| covered.contains(&factory));
+            self.selected.is_none() && !serves && is_covered
         };
         if lacking.iter().all(may_be_merged) {
             return Ok(lacking.into_iter().map(|(failure, _)| failure.group).collect());
