@@ -3,7 +3,7 @@
 use super::Session;
 use crate::text::{Out, cell};
 use crate::{Outcome, time_within};
-use longboat::{RecoveryOutcome, RecoveryReport};
+use longboat::{GroupRecovery, RecoveryOutcome, RecoveryReport};
 use serde_json::json;
 use std::time::Duration;
 
@@ -50,18 +50,29 @@ impl Recover {
 }
 
 fn print(out: &mut Out, report: &RecoveryReport) -> Outcome<()> {
-    let row = |group: &longboat::GroupRecovery| {
+    let row = |group: &GroupRecovery| {
         let [host, epoch, reason] = [json!(group.host), json!(group.epoch), json!(group.reason)].map(|v| cell(&v));
         let suffix = if report.catalog == Some(group.group) { " (catalog)" } else { "" };
         [format!("{}{suffix}", group.group), group.outcome.to_string(), host, epoch, reason]
     };
-    if !report.groups.is_empty() {
-        out.table(["GROUP", "OUTCOME", "HOST", "EPOCH", "REASON"], &report.groups.iter().map(row).collect::<Vec<_>>())?;
+    let (earlier, current): (Vec<&GroupRecovery>, Vec<&GroupRecovery>) =
+        report.groups.iter().partition(|group| report.recovered_earlier.binary_search(&group.group).is_ok());
+    if !current.is_empty() {
+        out.table(["GROUP", "OUTCOME", "HOST", "EPOCH", "REASON"], &Vec::from_iter(current.iter().copied().map(row)))?;
     }
     use RecoveryOutcome::{Gone, MayHaveLostWrites, NotRecovered, Whole};
-    let count = |outcome| format!("{} {outcome}", report.groups.iter().filter(|g| g.outcome == outcome).count());
+    let count = |outcome| format!("{} {outcome}", current.iter().filter(|g| g.outcome == outcome).count());
     let counts = [Whole, MayHaveLostWrites, Gone, NotRecovered].map(count).join(", ");
-    out.line(format_args!("groups: {} kept their quorum, {counts}", report.healthy))?;
+    out.line(format_args!("groups: {} kept their quorum, {counts}", report.healthy + earlier.len()))?;
+    for outcome in [Whole, MayHaveLostWrites] {
+        let groups = Vec::from_iter(earlier.iter().filter(|g| g.outcome == outcome).map(|g| g.group.to_string()));
+        if !groups.is_empty() {
+            let groups = groups.join(", ");
+            out.line(format_args!(
+                "kept their quorum since an earlier recovery, whose outcome was `{outcome}`: {groups}"
+            ))?;
+        }
+    }
     if report.groups.iter().any(|group| group.outcome == Whole) {
         out.line("`whole` assumes that you have not imported or recovered those groups on the lost hosts, cut off from these")?;
     }

@@ -28,7 +28,11 @@ fn recover_needs_confirmation_and_reports_each_group() {
     let group =
         serde_json::json!({ "group": 1, "outcome": "may_have_lost_writes", "host": 1, "epoch": 2, "reason": null });
     assert_eq!(report["groups"], serde_json::json!([group]));
+    assert_eq!(report["recovered_earlier"], serde_json::json!([]));
     assert_eq!(hosts.put::<Sum>(1, GroupId(1), 1), 6);
+    let later = text(&dir, "cluster recover --lost 2,3 --dry-run");
+    assert_has(&later, "1 kept their quorum, 0 whole, 0 may have lost writes");
+    assert_has(&later, "since an earlier recovery, whose outcome was `may have lost writes`: 1");
 
     let health = refusal(&dir, "cluster health");
     assert_has(&health, "was declared lost");

@@ -586,6 +586,7 @@ impl Coordinator {
             used_catalog: recorded.is_some(),
             catalog,
             groups: groups.into_values().collect(),
+            recovered_earlier: Vec::new(),
             may_omit_groups: recorded.is_none() || listing.is_catalog_behind,
             gaps: Vec::new(),
             overlaps: Vec::new(),
@@ -595,7 +596,24 @@ impl Coordinator {
             let (node, survivors, deadline) = (&self.node, &self.survivors, self.deadline);
             KeyCheck { node, survivors, deadline, listing, is_preview }.add_to(&mut report).await?;
         }
+        report.recovered_earlier = self.recovered_earlier(listing, &steps, &report.groups);
         Ok(report)
+    }
+
+    /// The groups that serve by an order which this call has neither carried out nor planned.
+    fn recovered_earlier(
+        &self,
+        listing: &Listing,
+        steps: &BTreeMap<GroupId, Step>,
+        groups: &[GroupRecovery],
+    ) -> Vec<GroupId> {
+        let tried = listing.orders().filter(|order| self.tried.contains(&(order.group, order.epoch)));
+        let own = tried.chain(steps.values().filter_map(Step::order)).flat_map(recovered);
+        let own = BTreeSet::from_iter(own.map(|(group, _)| group));
+        let serving = groups
+            .iter()
+            .filter(|it| matches!(it.outcome, RecoveryOutcome::Whole | RecoveryOutcome::MayHaveLostWrites));
+        serving.map(|it| it.group).filter(|group| !own.contains(group)).collect()
     }
 
     /// Reports the groups that need no recovery, but whose quorum has members that do not start.

@@ -13,7 +13,7 @@ pub struct RecoveryReport {
     pub dry_run: bool,
     /// The hosts that were named as lost.
     pub lost: Vec<HostId>,
-    /// The number of groups that kept their quorum.
+    /// The number of groups that kept their quorum, and are not in `groups`.
     pub healthy: usize,
     /// Whether a catalog listed the groups. If not, a group that was only on lost hosts may be missing from `groups`.
     pub used_catalog: bool,
@@ -21,6 +21,11 @@ pub struct RecoveryReport {
     pub catalog: Option<GroupId>,
     /// The groups that lost their quorum, sorted. Includes those that an earlier call for these hosts has recovered.
     pub groups: Vec<GroupRecovery>,
+    /// The groups among `groups` that another call has recovered, and that have kept their quorum since, sorted. Their
+    /// outcomes, hosts and epochs are those of that call. They stay in `groups`, because that call may have been
+    /// interrupted before anybody saw its report.
+    #[serde(default)]
+    pub recovered_earlier: Vec<GroupId>,
     /// Whether `groups` may lack a group that was only on lost hosts. That can happen if no catalog answered, or if the
     /// catalog was rebuilt, was restored or may have lost writes.
     #[serde(default)]
