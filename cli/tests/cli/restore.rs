@@ -57,3 +57,16 @@ fn restore_brings_back_a_deleted_group_and_names_each_refusal() {
     hosts.close(3);
     assert_has(&refusal(&dir, &restore), "every host must answer");
 }
+
+#[test]
+fn a_host_that_misses_the_founding_cannot_be_decommissioned_before_it() {
+    let mut hosts = Hosts::with_default_timing(3, |s| {
+        s.options.admin.enabled = true;
+        s.options.cluster.strict = true;
+    });
+    let dir = hosts.dir(1).to_owned();
+    hosts.close(3);
+    assert_has(&refusal(&dir, "cluster init --new"), "remove them from every host's peers");
+    assert_has(&refusal(&dir, "decommission 3"), "belongs to no cluster yet");
+    assert!(hosts[1].cluster().layout().wait().unwrap().hosts.values().all(|host| !host.leaving));
+}

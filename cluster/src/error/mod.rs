@@ -57,8 +57,9 @@ pub enum ClusterError {
     },
     /// The operation needs an answer from every host, and these hosts did not answer.
     #[error(
-        "every host must answer, and hosts {hosts:?} do not; start them, or give them up with \
-         `longboat decommission`, or with `longboat cluster recover` if groups have lost their quorum"
+        "every host must answer, and hosts {hosts:?} do not; start them, or, if the cluster is yet to be founded, \
+         remove them from every host's peers; an existing cluster can give them up with `longboat decommission`, or \
+         with `longboat cluster recover` if groups have lost their quorum"
     )]
     HostsUnreachable {
         /// The hosts.

@@ -42,9 +42,9 @@ impl Cluster {
     /// off, the call also does what [`rebalance`](Self::rebalance) does. Progress, cancellation and resumption work as
     /// in a rebalance.
     ///
-    /// The call fails without a change if `host` is this host or unknown. It also does so if a group on `host` has no
-    /// quorum, has no factory, or would have too few hosts or zones. The call fails before the retirement if another
-    /// host is down, or if a group may exist only on leaving hosts that are down: see
+    /// The call fails without a change if `host` is this host or unknown, or if no cluster is founded yet. It also does
+    /// so if a group on `host` has no quorum, has no factory, or would have too few hosts or zones. The call fails
+    /// before the retirement if another host is down, or if a group may exist only on leaving hosts that are down: see
     /// [`RebalanceOptions::accept_data_loss`].
     pub fn decommission(
         &self,

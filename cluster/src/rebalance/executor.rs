@@ -102,6 +102,10 @@ impl Executor {
         let _entry =
             self.leaving().filter(|_| !self.options.dry_run).map(|host| self.surveyor.node.decommissions.enter(host));
         let mut survey = self.survey(false).await?;
+        // The mark of a leaving host would outlast the founding.
+        if self.leaving().is_some() && self.host.awaits_cluster() && survey.survey.sightings().next().is_none() {
+            return Err(ClusterError::NotFounded.into());
+        }
         self.check_policy().await?;
         if let Some(host) = self.leaving().filter(|_| !self.options.dry_run) {
             self.check_copies(host, &survey)?;
