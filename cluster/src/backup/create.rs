@@ -31,7 +31,7 @@ use super::{
 use crate::catalog::GroupRecord;
 use crate::identity::ClusterId;
 use crate::{ClusterError, Node};
-use longboat_io::SharedDisk;
+use longboat_io::{DiskLock, SharedDisk};
 use longboat_raft::{GroupId, HostId, Index};
 use longboat_rsm::snapshot::SnapshotError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +43,8 @@ use std::time::Duration;
 
 /// The most passes of one attempt. Groups that appear after the last pass are skipped.
 const PASSES_MAX: usize = 3;
+/// The ticks for which a backup waits for a directory's lock. A cancelled backup keeps the lock for about a second.
+const LOCK_TICKS: usize = 30;
 /// The highest [`BackupOptions::pause_max`].
 const PAUSE_LIMIT: Duration = Duration::from_secs(60);
 
@@ -152,7 +154,7 @@ impl BackupSource {
     ) -> Result<BackupReport, BackupError> {
         let dir = &self.target(path)?;
         dir.expect_uploads(at_once(self.node.host()));
-        let _lock = dir.lock()?;
+        let _lock = self.lock(dir, &mut waiter).await?;
         let manifest = self.begin(dir, &cluster)?;
         let contents = Contents::resume(&manifest, earlier_exports(dir, &cluster, &mut waiter.reporter)?);
         // The unlisted exports must not be found again once their groups are known.
@@ -184,6 +186,18 @@ impl BackupSource {
         let groups_reused = earlier.into_iter().filter(|old| attempt.contents.entry(old.group) == Some(*old)).count();
         let manifest = attempt.finish(&survey, added)?;
         Ok(BackupReport { manifest, consistent, groups_reused, unreachable: survey.silent() })
+    }
+
+    /// Locks the directory, once a cancelled backup has had the time to end. The lock of a bucket has its own wait.
+    async fn lock(&self, dir: &BackupDir, waiter: &mut Waiter<'_>) -> Result<Box<dyn DiskLock>, BackupError> {
+        for _ in 0..LOCK_TICKS {
+            match dir.lock() {
+                Err(BackupError::InUse(_)) if !dir.is_bucket() => waiter.reporter.tick()?,
+                outcome => return outcome,
+            }
+            drop(waiter.one(self.node.sleep(TICK)).await?);
+        }
+        dir.lock()
     }
 
     fn target(&self, path: &Path) -> io::Result<BackupDir> {

@@ -285,11 +285,24 @@ fn unsuitable_backup_directories_are_refused_and_left_alone() {
     assert_eq!(count_files(&dir), 1);
     let new = dir.path().join("new");
     let report = attempt(&node.host, &new, patient(), |progress| {
-        assert!(matches!(refusal(&new), BackupError::InUse(_)));
+        if progress.phase == BackupPhase::Export && progress.groups_done == 1 {
+            assert!(matches!(refusal(&new), BackupError::InUse(_)));
+        }
         proceed(progress)
     });
     assert!(matches!(refusal(&new), BackupError::AlreadyFinished(_)));
     assert_eq!(inspect_backup(&new).unwrap(), report.unwrap().manifest);
+}
+
+#[test]
+fn a_backup_waits_for_a_lock_that_is_about_to_be_released() {
+    let (node, backup) = (Node::with_groups(1), temp_dir());
+    let mut lock = Some(longboat_io::Disk::lock_dir(&RealDisk, backup.path()).unwrap());
+    let report = attempt(&node.host, &backup, patient(), |progress| {
+        drop(lock.take());
+        proceed(progress)
+    });
+    assert!(report.unwrap().manifest.is_complete());
 }
 
 #[test]
