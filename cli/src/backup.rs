@@ -179,12 +179,15 @@ fn summary(dir: &Path, manifest: &BackupManifest) -> String {
         0 => String::new(),
         count => format!(", {count} not selected"),
     };
-    let (size, incomplete) =
-        (text::size(manifest.bytes() as f64), if manifest.has_all_selected() { "" } else { "; incomplete" });
-    format!(
-        "{title}: {groups} groups, {size}, {skipped} skipped{unselected}{incomplete}; {}",
-        moment(manifest.consistent)
-    )
+    let size = text::size(manifest.bytes() as f64);
+    let caveat = if skipped > 0 || !manifest.ownership_faults.is_empty() {
+        "; incomplete"
+    } else if manifest.has_all_selected() {
+        ""
+    } else {
+        "; may lack writes"
+    };
+    format!("{title}: {groups} groups, {size}, {skipped} skipped{unselected}{caveat}; {}", moment(manifest.consistent))
 }
 
 /// Says whether a backup is one moment across its groups.
@@ -212,4 +215,20 @@ fn fields(dir: &Path, manifest: &BackupManifest, ok: bool) -> Value {
         "ownership_faults": manifest.ownership_faults,
         "stale": stale.collect::<Vec<_>>(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_that_only_has_a_stale_export_is_not_called_incomplete() {
+        let export = json!({ "group": 1, "epoch": 1, "index": 5, "stale": true, "bytes": 9, "checksum": 0 });
+        let manifest = json!({
+            "id": "5f0c9d2e41b7a386", "host": 1, "store": "9b1f4c7e2a6d48c3b05e71aa4c420002",
+            "started_unix_s": 1, "finished_unix_s": 2, "groups": [export], "skipped": [],
+        });
+        let text = summary(Path::new("copy"), &serde_json::from_value(manifest).expect("it is a manifest"));
+        assert!(text.contains("; may lack writes") && !text.contains("incomplete"), "{text}");
+    }
 }
