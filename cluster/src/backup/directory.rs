@@ -315,9 +315,18 @@ impl BackupDir {
 
     /// Reads the manifest of a finished backup, or describes the plain exports that the directory has instead.
     pub(crate) fn read_source(&self) -> Result<BackupManifest, BackupError> {
-        let plain = if self.has_manifest()? { BTreeMap::new() } else { super::plain::find(&self.disk, &self.path)? };
-        if plain.is_empty() {
+        if self.has_manifest()? {
             return self.read_finished_manifest();
+        }
+        let plain = super::plain::find(&self.disk, &self.path)?;
+        if plain.is_empty() {
+            let mut inner = self.disk.list(&self.path)?.into_iter().map(|name| self.path.join(name));
+            let Some(backup) = inner.find(|dir| self.disk.exists(&dir.join(MANIFEST)).unwrap_or(false)) else {
+                return self.read_finished_manifest();
+            };
+            let (parent, backup) = (self.path.display(), backup.display());
+            let text = format!("{parent} is not a backup, but holds backups; name one of them, such as {backup}");
+            return Err(io::Error::new(io::ErrorKind::NotFound, text).into());
         }
         super::plain::manifest(&self.disk, self.plain.get_or_init(|| plain))
     }

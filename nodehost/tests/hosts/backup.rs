@@ -306,6 +306,14 @@ fn a_backup_waits_for_a_lock_that_is_about_to_be_released() {
 }
 
 #[test]
+fn a_restore_from_the_parent_of_a_backup_names_that_backup() {
+    let (node, parent) = (Node::with_groups(1), temp_dir());
+    let backup = parent.path().join("monday");
+    assert!(attempt(&node.host, &backup, patient(), proceed).unwrap().manifest.is_complete());
+    assert_names(node.host.cluster().restore(&parent, OnlineRestoreOptions::default()).wait().unwrap_err(), &backup);
+}
+
+#[test]
 fn corrupt_missing_and_substituted_exports_are_named() {
     let node = Node::with_groups(4);
     let backup = complete_backup(&node.host);
