@@ -136,10 +136,7 @@ impl From<object_store::Error> for Failure {
             return refusal.clone().into();
         }
         if let Some(cause) = causes(&error).skip_while(|cause| !cause.is::<HttpError>()).last() {
-            let advice = match cause.to_string().contains("UnknownIssuer") {
-                true => "; no trusted CA has signed the server's certificate, so put its CA into SSL_CERT_FILE",
-                false => "",
-            };
+            let advice = connection_advice(&cause.to_string());
             return Self::other(format!("the connection to the S3 server has failed: {cause}{advice}"));
         }
         // The library has no public type with the status and the body.
@@ -160,6 +157,19 @@ impl From<Failure> for io::Error {
     }
 }
 
+/// The remedy for a failed connection, if its `cause` shows one.
+fn connection_advice(cause: &str) -> &'static str {
+    if cause.contains("UnknownIssuer") {
+        "; no trusted CA has signed the server's certificate, so put its CA into SSL_CERT_FILE"
+    } else if cause.contains("InvalidContentType") {
+        "; the server does not speak TLS, so check the port in AWS_ENDPOINT_URL, or use http:// and AWS_ALLOW_HTTP=true"
+    } else if cause.contains("Connection refused") {
+        "; check that the server runs, and the address in AWS_ENDPOINT_URL or in a proxy's variable"
+    } else {
+        ""
+    }
+}
+
 /// Whether TLS has rejected the server's certificate. Layers of `io::Error` hide the type of that error.
 pub(super) fn is_of_certificate(error: &HttpError) -> bool {
     causes(error).any(|cause| cause.to_string().contains("invalid peer certificate"))
@@ -167,4 +177,16 @@ pub(super) fn is_of_certificate(error: &HttpError) -> bool {
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |cause| (*cause).source())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_scheme_or_port_names_the_variable_of_the_endpoint() {
+        assert!(connection_advice("received corrupt message of type InvalidContentType").contains("http://"));
+        assert!(connection_advice("Connection refused (os error 111)").contains("AWS_ENDPOINT_URL"));
+        assert_eq!(connection_advice("operation timed out"), "");
+    }
 }
