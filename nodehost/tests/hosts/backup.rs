@@ -266,7 +266,10 @@ fn an_interrupted_backup_resumes_and_replaces_corrupt_exports() {
 fn a_backup_fails_if_its_host_closes() {
     let (node, backup) = (Node::with_groups(3), temp_dir());
     let outcome = attempt(&node.host, &backup, patient(), |progress| {
-        node.host.close(TIMEOUT).unwrap();
+        // A slow catalog causes reports before the backup has a manifest.
+        if progress.phase == BackupPhase::Barrier {
+            node.host.close(TIMEOUT).unwrap();
+        }
         proceed(progress)
     });
     assert!(matches!(outcome, Err(BackupError::HostStopped)), "{outcome:?}");
