@@ -23,7 +23,6 @@ use super::manifest::{ClusterGroup, ClusterManifest};
 use super::progress::Reporter;
 use super::remote::{Sources, nowhere};
 use super::scope::{ClusterScope, check_cluster};
-use super::transfer::SMALL_BYTES;
 use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
     BackupError, BackupGroup, BackupLocation, BackupManifest, BackupPhase, BackupProgress, SkipCause, SkippedGroup,
@@ -32,7 +31,7 @@ use super::{
 use crate::catalog::GroupRecord;
 use crate::identity::ClusterId;
 use crate::{ClusterError, Node};
-use longboat_io::SharedDisk;
+use longboat_io::{DiskLock, SharedDisk};
 use longboat_raft::{GroupId, HostId, Index};
 use longboat_rsm::snapshot::SnapshotError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +43,8 @@ use std::time::Duration;
 
 /// The most passes of one attempt. Groups that appear after the last pass are skipped.
 const PASSES_MAX: usize = 3;
+/// The ticks for which a backup waits for a directory's lock. A cancelled backup keeps the lock for about a second.
+const LOCK_TICKS: usize = 30;
 /// The highest [`BackupOptions::pause_max`].
 const PAUSE_LIMIT: Duration = Duration::from_secs(60);
 
@@ -69,8 +70,8 @@ pub struct BackupOptions {
     /// and a group that cannot be exported is [skipped](BackupManifest::skipped). **Data that moves between groups
     /// during such a backup may be missing from it.** Default: `false`.
     pub allow_inconsistent: bool,
-    /// How long writes may pause for one try at the moment, up to a minute. A backup makes five tries. A pause usually
-    /// takes a small part of this time. Default: 5 seconds.
+    /// How long writes may pause for one try at the moment, up to a minute. A backup makes up to five tries. A pause
+    /// usually takes a small part of this time. Default: 5 seconds.
     pub pause_max: Duration,
 }
 
@@ -153,7 +154,7 @@ impl BackupSource {
     ) -> Result<BackupReport, BackupError> {
         let dir = &self.target(path)?;
         dir.expect_uploads(at_once(self.node.host()));
-        let _lock = dir.lock()?;
+        let _lock = self.lock(dir, &mut waiter).await?;
         let manifest = self.begin(dir, &cluster)?;
         let contents = Contents::resume(&manifest, earlier_exports(dir, &cluster, &mut waiter.reporter)?);
         // The unlisted exports must not be found again once their groups are known.
@@ -185,6 +186,18 @@ impl BackupSource {
         let groups_reused = earlier.into_iter().filter(|old| attempt.contents.entry(old.group) == Some(*old)).count();
         let manifest = attempt.finish(&survey, added)?;
         Ok(BackupReport { manifest, consistent, groups_reused, unreachable: survey.silent() })
+    }
+
+    /// Locks the directory, once a cancelled backup has had the time to end. The lock of a bucket has its own wait.
+    async fn lock(&self, dir: &BackupDir, waiter: &mut Waiter<'_>) -> Result<Box<dyn DiskLock>, BackupError> {
+        for _ in 0..LOCK_TICKS {
+            match dir.lock() {
+                Err(BackupError::InUse(_)) if !dir.is_bucket() => waiter.reporter.tick()?,
+                outcome => return outcome,
+            }
+            drop(waiter.one(self.node.sleep(TICK)).await?);
+        }
+        dir.lock()
     }
 
     fn target(&self, path: &Path) -> io::Result<BackupDir> {
@@ -274,13 +287,19 @@ fn earlier_exports(
     names.sort_unstable_by_key(|name| (name.group, !name.stale, name.index));
     reporter.begin(BackupPhase::Verify, names.len())?;
     let mut found = BTreeMap::new();
-    // The size of an export is unknown until it is opened, so only small exports are read ahead.
-    let read_ahead = |&name: &ExportName| {
-        let reader = dir.is_bucket().then(|| dir.open_export(name))?.ok()?;
-        (reader.file_bytes() <= SMALL_BYTES).then(|| Export::verify(reader, name))
-    };
-    let done = |&name: &ExportName, read: Option<Result<Export, SnapshotError>>| {
-        let read = read.unwrap_or_else(|| Export::read(dir, name));
+    // The sizes decide how many downloads fit into memory. An export that does not open fails again below.
+    let mut sized = Vec::with_capacity(names.len());
+    if dir.is_bucket() {
+        let size = |&name: &ExportName| dir.open_export(name).map_or(u64::MAX, |reader| reader.file_bytes());
+        let note = |&name: &ExportName, bytes: u64| {
+            sized.push((name, bytes));
+            reporter.tick()
+        };
+        dir.read_each(&names, |_| 0, size, note)?;
+    } else {
+        sized.extend(names.iter().map(|&name| (name, 0)));
+    }
+    let done = |&(name, _): &(ExportName, u64), read: Result<Export, SnapshotError>| {
         let bytes = read.as_ref().map_or(0, |export| export.entry.bytes);
         let record = cluster.record(name.group).filter(|record| !record.is_displaced());
         match read {
@@ -298,7 +317,7 @@ fn earlier_exports(
         }
         reporter.group_done(bytes)
     };
-    dir.read_each(&names, |_| SMALL_BYTES, read_ahead, done)?;
+    dir.read_each(&sized, |&(_, bytes)| bytes, |&(name, _)| Export::read(dir, name), done)?;
     Ok(found)
 }
 

@@ -306,20 +306,27 @@ impl BackupDir {
     pub(super) fn remove_unlisted(&self, listed: impl Iterator<Item = BackupGroup>) -> io::Result<()> {
         let listed: BTreeSet<_> = listed.map(|group| self.export(group.name())).collect();
         for dir in [self.exports(false), self.exports(true)] {
-            for name in self.disk.list(&dir)? {
-                if name.to_string_lossy().starts_with("snapshot-") && !listed.contains(&dir.join(&name)) {
-                    self.disk.remove_dir_all(&dir.join(name))?;
-                }
-            }
+            let mut names = self.disk.list(&dir)?;
+            names.retain(|name| name.to_string_lossy().starts_with("snapshot-") && !listed.contains(&dir.join(name)));
+            self.read_all(&names, |_| 0, |name| self.disk.remove_dir_all(&dir.join(name)))?;
         }
         Ok(())
     }
 
     /// Reads the manifest of a finished backup, or describes the plain exports that the directory has instead.
     pub(crate) fn read_source(&self) -> Result<BackupManifest, BackupError> {
-        let plain = if self.has_manifest()? { BTreeMap::new() } else { super::plain::find(&self.disk, &self.path)? };
-        if plain.is_empty() {
+        if self.has_manifest()? {
             return self.read_finished_manifest();
+        }
+        let plain = super::plain::find(&self.disk, &self.path)?;
+        if plain.is_empty() {
+            let mut inner = self.disk.list(&self.path)?.into_iter().map(|name| self.path.join(name));
+            let Some(backup) = inner.find(|dir| self.disk.exists(&dir.join(MANIFEST)).unwrap_or(false)) else {
+                return self.read_finished_manifest();
+            };
+            let (parent, backup) = (self.path.display(), backup.display());
+            let text = format!("{parent} is not a backup, but holds backups; name one of them, such as {backup}");
+            return Err(io::Error::new(io::ErrorKind::NotFound, text).into());
         }
         super::plain::manifest(&self.disk, self.plain.get_or_init(|| plain))
     }

@@ -266,7 +266,10 @@ fn an_interrupted_backup_resumes_and_replaces_corrupt_exports() {
 fn a_backup_fails_if_its_host_closes() {
     let (node, backup) = (Node::with_groups(3), temp_dir());
     let outcome = attempt(&node.host, &backup, patient(), |progress| {
-        node.host.close(TIMEOUT).unwrap();
+        // A slow catalog causes reports before the backup has a manifest.
+        if progress.phase == BackupPhase::Barrier {
+            node.host.close(TIMEOUT).unwrap();
+        }
         proceed(progress)
     });
     assert!(matches!(outcome, Err(BackupError::HostStopped)), "{outcome:?}");
@@ -285,11 +288,32 @@ fn unsuitable_backup_directories_are_refused_and_left_alone() {
     assert_eq!(count_files(&dir), 1);
     let new = dir.path().join("new");
     let report = attempt(&node.host, &new, patient(), |progress| {
-        assert!(matches!(refusal(&new), BackupError::InUse(_)));
+        if progress.phase == BackupPhase::Export && progress.groups_done == 1 {
+            assert!(matches!(refusal(&new), BackupError::InUse(_)));
+        }
         proceed(progress)
     });
     assert!(matches!(refusal(&new), BackupError::AlreadyFinished(_)));
     assert_eq!(inspect_backup(&new).unwrap(), report.unwrap().manifest);
+}
+
+#[test]
+fn a_backup_waits_for_a_lock_that_is_about_to_be_released() {
+    let (node, backup) = (Node::with_groups(1), temp_dir());
+    let mut lock = Some(longboat_io::Disk::lock_dir(&RealDisk, backup.path()).unwrap());
+    let report = attempt(&node.host, &backup, patient(), |progress| {
+        drop(lock.take());
+        proceed(progress)
+    });
+    assert!(report.unwrap().manifest.is_complete());
+}
+
+#[test]
+fn a_restore_from_the_parent_of_a_backup_names_that_backup() {
+    let (node, parent) = (Node::with_groups(1), temp_dir());
+    let backup = parent.path().join("monday");
+    assert!(attempt(&node.host, &backup, patient(), proceed).unwrap().manifest.is_complete());
+    assert_names(node.host.cluster().restore(&parent, OnlineRestoreOptions::default()).wait().unwrap_err(), &backup);
 }
 
 #[test]
