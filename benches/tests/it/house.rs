@@ -25,6 +25,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("testkit", &["io", "logdb", "nodehost"]),
     ("allocator", &[]),
     ("sim", &["nodehost", "raft", "io", "rsm", "logdb", "transport", "engine", "cluster"]),
+    ("range-sim", &["cluster", "nodehost", "ranges", "sim"]),
     ("cli", &["nodehost", "ranges", "txn"]),
     ("docs", &["nodehost", "ranges", "txn"]),
     ("examples", &["nodehost", "ranges", "txn"]),
