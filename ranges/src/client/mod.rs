@@ -277,7 +277,7 @@ impl<M: RangeMachine> Ranges<M> {
                 router.reroute_queued(group, router.rpc.now());
             }
         });
-        Some(check).filter(|_| !remaining.is_zero())
+        (!remaining.is_zero()).then_some(check)
     }
 
     async fn lookup(&self, target: &Target, query: Vec<u8>) -> Result<M::Answer> {

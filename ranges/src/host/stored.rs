@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 impl RangeStore {
     /// Returns whether `data_dir` has a replica of the key space `name` with the machine `M`. A program whose
-    /// deployments differ in their machine can so choose the machine before it opens the host. The call changes nothing.
+    /// deployments differ in their machine can so choose the machine before it opens the host. The call only reads.
     ///
     /// `false` says nothing about the cluster, since a new or wiped host has no replicas.
     ///
