@@ -178,6 +178,8 @@ fn new_hosts_cannot_extend_the_initial_members() {
 fn a_deleted_group_and_a_factory_group_cannot_be_begun() {
     let (hosts, created) = (Hosts::start(2, defaults), GroupId(2));
     hosts.found();
+    // The controller would move a group to the empty host.
+    hosts[1].cluster().set_policy(PolicyChange::default().balance(false), TIMEOUT).wait().unwrap();
     [GROUP, created].into_iter().for_each(|group| _ = hosts.create(group, "counters", &[1]).unwrap());
     hosts[1].cluster().delete_group(GROUP, TIMEOUT).wait().unwrap();
     assert!(matches!(start(&hosts, 2, [2]), Err(StartError::GroupDeleted(GROUP))));
