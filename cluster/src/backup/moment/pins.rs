@@ -10,7 +10,7 @@ use crate::backup::service::Token;
 use crate::backup::wait::{RETRY_DELAY, TICK};
 use crate::backup::{SkipCause, SkippedGroup, barrier};
 use futures_lite::future::or;
-use longboat_engine::{GroupShared, StatePin};
+use longboat_engine::{GroupShared, HostShared, StatePin};
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, Index, Time, plant};
 use longboat_rsm::snapshot::export_path;
@@ -119,7 +119,7 @@ pub(in crate::backup) fn serve(node: &Arc<Node>, disk: SharedDisk, dir: PathBuf)
 fn hold(node: Arc<Node>, Hold { moment, groups, duration }: Hold) -> impl Future<Output = ()> {
     let host = node.host();
     let is_new = host.hold_commands(moment, groups, node.rpc().after(duration.min(HOLD_LEASE)));
-    let replicas = if is_new { host.registry.running() } else { Vec::new() };
+    let replicas = if is_new { running(host) } else { Vec::new() };
     let is_writing = |replica: &&Arc<GroupShared>| {
         leads(replica)
             && replica.published.commit() < replica.published.last()
@@ -133,6 +133,13 @@ fn hold(node: Arc<Node>, Hold { moment, groups, duration }: Hold) -> impl Future
             drop(wait.await);
         }
     }
+}
+
+/// The running replicas in the order of their groups, so that a simulated run can be repeated.
+fn running(host: &HostShared) -> Vec<Arc<GroupShared>> {
+    let mut replicas = host.registry.running();
+    replicas.sort_by_key(|replica| replica.group);
+    replicas
 }
 
 fn leads(replica: &GroupShared) -> bool {
@@ -247,7 +254,7 @@ impl Session {
             });
         }
         // The replicas are listed last, so that the list has the children of the splits that the pins cover.
-        let running = host.registry.running().into_iter().filter(|replica| !replica.is_closed());
+        let running = running(host).into_iter().filter(|replica| !replica.is_closed());
         let others =
             running.filter(|it| groups.binary_search(&it.group).is_err() && !host.factories.is_catalog(it.group));
         Listing { rows, others: others.map(|replica| (replica.group, replica.history().0)).collect() }
