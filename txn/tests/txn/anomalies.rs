@@ -146,7 +146,8 @@ fn no_phantom() {
         let writer = script.begin();
         assert_eq!([script.count(&reader), script.count(&writer)], [Some(2), Some(2)]);
         script.set(&[("m", 1)]);
-        assert_eq!(script.count(&reader), None);
+        assert_eq!(script.count(&reader), Some(2));
+        assert_eq!(script.get(&reader, "m"), None);
         writer.put("a", 2);
         assert!(!script.commit(writer));
     });
