@@ -10,6 +10,7 @@ use crate::machine::queries::{Answer, Found, Query, Read, Wanted};
 use crate::machine::{Date, Head, Obstacles, Stamp, TxnId};
 use futures_util::future::join_all;
 use longboat_ranges::{Bytes, Span};
+use std::time::Duration;
 
 pub(super) struct Reader<'a> {
     sender: &'a Sender,
@@ -21,17 +22,23 @@ pub(super) struct Reader<'a> {
     newest: usize,
     /// The latest date in an answer.
     today: Option<Date>,
+    /// When a transaction's read began, on the client's clock.
+    began: Duration,
 }
 
 impl<'a> Reader<'a> {
     /// A reader whose queries are each linearizable, but not atomic together.
     pub(super) fn plain(sender: &'a Sender) -> Self {
-        Self { sender, stamps: None, newest: 0, today: None }
+        Self { sender, stamps: None, newest: 0, today: None, began: Duration::ZERO }
     }
 
     /// A reader for a transaction whose earlier reads have left `stamps`.
     pub(super) fn stamped(sender: &'a Sender, stamps: Vec<Stamp>) -> Self {
-        Self { stamps: Some(stamps), ..Self::plain(sender) }
+        Self { stamps: Some(stamps), began: sender.now(), ..Self::plain(sender) }
+    }
+
+    pub(super) fn began(&self) -> Duration {
+        self.began
     }
 
     pub(super) fn today(&self) -> Option<Date> {

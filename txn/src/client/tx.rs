@@ -11,7 +11,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::machine::{Date, Head, Value};
 use longboat_ranges::{Bytes, Span};
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -43,7 +43,7 @@ impl Tx {
     /// Ends the attempt. If it `commits`, what it has read must not have expired meanwhile.
     pub(super) async fn end(&self, commits: bool) -> Result<Plan> {
         let now = self.0.sender.now();
-        let overdue = self.workspace().take_overdue(now);
+        let overdue = self.workspace().overdue(now);
         let must_expire = commits && !overdue.is_empty() && self.workspace().has_writes();
         let expired = if must_expire { Box::pin(self.expire(overdue)).await } else { Ok(()) };
         let plan = self.workspace().end(now)?;
@@ -205,10 +205,10 @@ impl Tx {
     async fn end_read(&self, earlier: usize, mut reader: Reader<'_>) -> Result<usize> {
         let sender = &self.0.sender;
         if let Some(today) = reader.today() {
-            self.workspace().learn_date(today, sender.now());
+            self.workspace().learn_date(today, reader.began(), sender.now());
         }
         // This read may have missed a key that has expired. A key with the same deadline must then be gone too.
-        let overdue = self.workspace().take_overdue(sender.now());
+        let overdue = self.workspace().overdue(sender.now());
         if !overdue.is_empty() {
             Box::pin(self.expire(overdue)).await?;
             reader.doubt_all();
@@ -220,13 +220,15 @@ impl Tx {
         confirm(sender, &mut all, count, None).await.map(|()| count - added)
     }
 
-    /// Reads `keys` outside the attempt. That deletes the keys that have expired, so their stamps fail.
-    async fn expire(&self, mut keys: Vec<Bytes>) -> Result<()> {
+    /// Reads the keys of `overdue` outside the attempt. That deletes the keys that have expired, so their stamps fail.
+    async fn expire(&self, overdue: Vec<(Date, Bytes)>) -> Result<()> {
+        let mut keys = Vec::from_iter(BTreeSet::from_iter(overdue.iter().map(|(_, key)| key.clone())));
         let mut reader = Reader::plain(&self.0.sender);
+        let mut heads = Vec::new();
         while !keys.is_empty() {
-            let heads = reader.some_keys(&mut keys).await?;
-            self.workspace().note_deadlines(&heads);
+            heads.extend(reader.some_keys(&mut keys).await?);
         }
+        self.workspace().update_deadlines(&overdue, &heads);
         Ok(())
     }
 
@@ -237,8 +239,9 @@ impl Tx {
         if let Some(date) = known {
             return Ok(date);
         }
+        let asked_at = sender.now();
         let date = sender.date(key).await?;
-        self.workspace().learn_date(date, sender.now());
+        self.workspace().learn_date(date, asked_at, sender.now());
         Ok(date)
     }
 

@@ -21,11 +21,18 @@ pub(super) struct Workspace {
     scanned: Scanned,
     /// The keys that the attempt has read and that expire, each after its deadline.
     deadlines: BTreeSet<(Date, Bytes)>,
-    /// A host's date, and the time of the client's clock at which it was learned.
-    date: Option<(Date, Duration)>,
+    date: Option<KnownDate>,
     usage: Usage,
     failure: Option<Error>,
     has_ended: bool,
+}
+
+/// A date that a host had between two times of the client's clock.
+#[derive(Clone, Copy)]
+struct KnownDate {
+    date: Date,
+    asked_at: Duration,
+    learned_at: Duration,
 }
 
 #[derive(Default)]
@@ -145,26 +152,31 @@ impl Workspace {
         pages.into_iter().for_each(|(span, heads)| self.scanned.add(span, heads));
     }
 
-    pub(super) fn note_deadlines(&mut self, heads: &[(Bytes, Head)]) {
+    fn note_deadlines(&mut self, heads: &[(Bytes, Head)]) {
         self.deadlines.extend(heads.iter().filter_map(|(key, head)| Some((head.value.deadline?, key.clone()))));
     }
 
-    /// Removes the deadlines that have passed, and returns their keys in ascending order.
-    pub(super) fn take_overdue(&mut self, now: Duration) -> Vec<Bytes> {
-        let today = self.date(now);
-        let mut keys = BTreeSet::new();
-        while self.deadlines.first().is_some_and(|(deadline, _)| Some(*deadline) <= today) {
-            keys.extend(self.deadlines.pop_first().map(|(_, key)| key));
+    /// The deadlines that may have passed, each with its key.
+    pub(super) fn overdue(&self, now: Duration) -> Vec<(Date, Bytes)> {
+        let latest = self.date.map(|known| known.date.plus(now.saturating_sub(known.asked_at)));
+        self.deadlines.iter().take_while(|(deadline, _)| Some(*deadline) <= latest).cloned().collect()
+    }
+
+    /// Replaces the `overdue` deadlines by the deadlines of the `heads` that their keys have now.
+    pub(super) fn update_deadlines(&mut self, overdue: &[(Date, Bytes)], heads: &[(Bytes, Head)]) {
+        for deadline in overdue {
+            self.deadlines.remove(deadline);
         }
-        Vec::from_iter(keys)
+        self.note_deadlines(heads);
     }
 
-    pub(super) fn learn_date(&mut self, date: Date, now: Duration) {
-        self.date = Some((date, now));
+    pub(super) fn learn_date(&mut self, date: Date, asked_at: Duration, learned_at: Duration) {
+        self.date = Some(KnownDate { date, asked_at, learned_at });
     }
 
+    /// The earliest date that the host can have now.
     pub(super) fn date(&self, now: Duration) -> Option<Date> {
-        self.date.map(|(date, learned_at)| date.plus(now.saturating_sub(learned_at)))
+        self.date.map(|known| known.date.plus(now.saturating_sub(known.learned_at)))
     }
 
     /// Remembers the first error that must keep the attempt from committing.

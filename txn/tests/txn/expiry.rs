@@ -170,3 +170,22 @@ fn the_sweeper_keeps_up_with_ascending_keys_beside_quiet_ranges() {
     let stored = script.leftovers().deadlines;
     assert!(stored < 50_000, "{stored} of 120,000 keys are stored");
 }
+
+#[test]
+fn a_dropped_read_does_not_forget_that_a_lease_is_overdue() {
+    let script = Script::start(&[]);
+    let lease = script.run(script.db.acquire("lock", "first", LIFETIME / 10)).unwrap().unwrap();
+    let (db, gate) = Gate::before(&script.db, Step::Expire);
+    let session = script.begin_at(&db);
+    script.run(session.tx.require(lease.key(), lease.token())).unwrap();
+    session.put("z", 1);
+    script.pass(201 * MILLI);
+    let tx = session.tx.clone();
+    let (read, dropper) = futures_util::future::abortable(async move { tx.get("y").await });
+    let read = script.spawn(read);
+    script.reach(&gate);
+    dropper.abort();
+    assert!(script.join(read).is_err());
+    gate.open();
+    assert!(!script.commit(session));
+}
