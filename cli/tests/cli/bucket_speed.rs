@@ -199,6 +199,11 @@ fn each_step_of_a_verification_and_of_a_restore_downloads_many_exports_at_once()
     });
 }
 
+/// A new SeaweedFS answers its first conditional write only after several seconds.
+fn warm_up() {
+    back_up(&cluster(&[0]), "s3://backups/warm-up").unwrap();
+}
+
 fn measure(what: &str, work: impl FnOnce()) {
     let start = Instant::now();
     work();
@@ -211,6 +216,7 @@ fn many_small_groups() {
     with_s3(|s3| {
         let groups = std::env::var("LONGBOAT_BENCH_GROUPS").map_or(1000, |count| count.parse().unwrap());
         let hosts = cluster(&vec![1000; groups]);
+        warm_up();
         s3.slow_down(DISTANT);
         let backup = || assert!(back_up(&hosts, URL).unwrap().manifest.is_complete());
         measure(&format!("backup of {groups} groups"), backup);
@@ -225,6 +231,7 @@ fn many_small_groups() {
 fn one_large_group() {
     with_s3(|s3| {
         let hosts = cluster(&[1 << 30]);
+        warm_up();
         s3.slow_down(DISTANT);
         measure("backup of 1 GiB", || assert!(back_up(&hosts, URL).unwrap().manifest.is_complete()));
         s3.inject(|_| Fault::VerifyChecksum);

@@ -129,8 +129,7 @@ impl Relay {
         let mut server = TcpStream::connect(self.server)?;
         server.write_all(format!("{}\r\nconnection: close\r\n\r\n", head.trim_end()).as_bytes())?;
         server.write_all(body)?;
-        let mut reply = Vec::new();
-        server.read_to_end(&mut reply)?;
+        let reply = read_reply(&mut BufReader::new(server), head.starts_with("HEAD "))?;
         let link = *self.link.lock().unwrap();
         if let Some(link) = link {
             let transfer_s = (body.len() + reply.len()) as f64 / link.bytes_per_s as f64;
@@ -138,6 +137,23 @@ impl Relay {
         }
         Ok(reply)
     }
+}
+
+/// Reads a reply by its framing, because SeaweedFS leaves about one connection in a hundred open after its reply.
+fn read_reply(input: &mut impl BufRead, is_of_head: bool) -> io::Result<Vec<u8>> {
+    let head = read_head(input)?;
+    let fields = head.to_ascii_lowercase();
+    let mut reply = head.into_bytes();
+    if is_of_head || matches!(fields.split(' ').nth(1), Some("204" | "304")) {
+        return Ok(reply);
+    }
+    if let Some(length) = fields.lines().find_map(|line| line.strip_prefix("content-length: ")) {
+        input.take(length.parse().unwrap()).read_to_end(&mut reply)?;
+    } else {
+        // Only listings and errors are chunked, and their text never contains the last chunk.
+        while !reply.ends_with(b"\r\n0\r\n\r\n") && input.read_until(b'\n', &mut reply)? > 0 {}
+    }
+    Ok(reply)
 }
 
 /// Compares the body's hash with the hash in the signature, which is the checksum in hexadecimal.
