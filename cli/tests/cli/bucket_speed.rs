@@ -201,7 +201,7 @@ fn each_step_of_a_verification_and_of_a_restore_downloads_many_exports_at_once()
 
 /// A new SeaweedFS answers its first conditional write only after several seconds.
 fn warm_up() {
-    back_up(&cluster(&[0]), "s3://backups/warm-up").unwrap();
+    assert!(back_up(&cluster(&[0]), "s3://backups/warm-up").unwrap().manifest.is_complete());
 }
 
 fn measure(what: &str, work: impl FnOnce()) {

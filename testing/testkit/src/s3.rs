@@ -6,9 +6,9 @@ pub use relay::{Fault, Link};
 
 use crate::process::free_addresses;
 use crate::{Process, temp_dir, wait_for};
-use relay::{Relay, read_head};
+use relay::{Relay, read_head, read_reply};
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -164,15 +164,15 @@ impl S3 {
         xml.split("<Key>").skip(1).map(|rest| rest.split_once("</Key>").unwrap().0.to_owned()).collect()
     }
 
-    /// With HTTP 1.0, the body of the reply is the rest of the stream.
+    /// With HTTP 1.0, the body of the reply is not chunked.
     fn request(&self, method: &str, target: &str, body: &[u8]) -> io::Result<Vec<u8>> {
         let (mut stream, host, length) = (TcpStream::connect(self.address)?, self.address, body.len());
         write!(stream, "{method} /{BUCKET}{target} HTTP/1.0\r\nhost: {host}\r\ncontent-length: {length}\r\n\r\n")?;
         stream.write_all(body)?;
-        let (mut reply, mut body) = (BufReader::new(stream), Vec::new());
-        let head = read_head(&mut reply)?;
-        reply.read_to_end(&mut body)?;
-        if head.starts_with("HTTP/1.0 2") { Ok(body) } else { Err(io::Error::other(head)) }
+        let reply = read_reply(&mut BufReader::new(stream), method == "HEAD")?;
+        let mut body = &reply[..];
+        let head = read_head(&mut body)?;
+        if head.starts_with("HTTP/1.0 2") { Ok(body.to_vec()) } else { Err(io::Error::other(head)) }
     }
 }
 

@@ -140,7 +140,7 @@ impl Relay {
 }
 
 /// Reads a reply by its framing, because SeaweedFS leaves about one connection in a hundred open after its reply.
-fn read_reply(input: &mut impl BufRead, is_of_head: bool) -> io::Result<Vec<u8>> {
+pub(super) fn read_reply(input: &mut impl BufRead, is_of_head: bool) -> io::Result<Vec<u8>> {
     let head = read_head(input)?;
     let fields = head.to_ascii_lowercase();
     let mut reply = head.into_bytes();
@@ -150,7 +150,7 @@ fn read_reply(input: &mut impl BufRead, is_of_head: bool) -> io::Result<Vec<u8>>
     if let Some(length) = fields.lines().find_map(|line| line.strip_prefix("content-length: ")) {
         input.take(length.parse().unwrap()).read_to_end(&mut reply)?;
     } else {
-        // Only listings and errors are chunked, and their text never contains the last chunk.
+        // Only listings and errors lack a length, and their text never looks like a last chunk.
         while !reply.ends_with(b"\r\n0\r\n\r\n") && input.read_until(b'\n', &mut reply)? > 0 {}
     }
     Ok(reply)
