@@ -1,8 +1,8 @@
 //! The groups that belong in a backup, and the exports that it has of them.
 //!
 //! Invariant: a group is *known* only if an export names it as a child, or if it existed before the barrier of every
-//! export. Either way its parent's export, if there is one, follows the split. Only known groups are exported.
-//! A stale export has no barrier, so it may predate the split of a known group.
+//! export. In both cases, any export of the group's parent was taken after the split that created the group. Only known
+//! groups are exported. A stale export has no barrier, so it may predate the split of a known group.
 
 use super::directory::{BackupDir, ExportName};
 use super::{BackupGroup, BackupManifest};
@@ -54,7 +54,8 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    /// Keeps those exports of earlier attempts whose groups the manifest or a kept export knows.
+    /// Keeps an export of an earlier attempt only if the manifest knows its group, or another kept export names that
+    /// group as a child.
     pub(super) fn resume(manifest: &BackupManifest, mut found: BTreeMap<GroupId, Export>) -> Self {
         let mut contents = Self { known: manifest.known_groups(), exports: BTreeMap::new() };
         let mut queue = Vec::from_iter(contents.known.iter().copied());
@@ -167,7 +168,7 @@ impl Contents {
         self.exports.insert(export.entry.group, export);
     }
 
-    /// Adds the children that new exports name, unless `is_gone` holds for them.
+    /// Adds to the known groups each child that a new export names, unless `is_gone` returns `true` for that child.
     pub(super) fn add_children(&mut self, is_gone: impl Fn(&Export, SplitChild) -> bool) {
         for export in self.exports.values_mut() {
             let live = std::mem::take(&mut export.children).into_iter().filter(|split| !is_gone(export, *split));
@@ -225,7 +226,8 @@ impl Contents {
         }
     }
 
-    /// Accepts a survey's changes. Every export must be as of a barrier that began after that survey.
+    /// Adds the groups that a survey has found to the known groups, and removes the `gone` ones. Every export must
+    /// cover a read barrier that began after that survey.
     pub(super) fn update(&mut self, added: &[GroupId], gone: &[GroupId]) {
         self.known.extend(added);
         self.known.retain(|group| gone.binary_search(group).is_err());

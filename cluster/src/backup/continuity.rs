@@ -1,8 +1,8 @@
 //! Decides whether an earlier attempt's export belongs to the group that now has the same ID.
 //!
-//! A quorum of hosts on wrong directories can begin a group anew, with the same origin, terms and indexes. So an export
-//! does not show whether it is from the old or the new group. The backup therefore records the stores on which the
-//! hosts ran.
+//! If a quorum of hosts start on wrong data directories, they can create the group again from scratch, with the same
+//! origin, terms and indexes. So an export does not show whether it is from the old or the new group. The backup
+//! therefore records the stores on which the hosts ran.
 
 use super::BackupError;
 use super::contents::Export;
@@ -41,9 +41,11 @@ struct HostStore {
 /// What to do with the export of an earlier attempt.
 pub(super) enum Verdict {
     Keep,
-    /// Too few of the export's voters can show that the running group continues the export.
+    /// Export the group again, because too few of the export's voters can confirm that the running group is the one
+    /// that was exported.
     Renew,
-    /// Either the exported group or the running group may have begun anew, so neither may replace the other.
+    /// Refuse to resume the backup. The exported group or the running group may have been created again from scratch,
+    /// so neither state may replace the other.
     Refuse(String),
 }
 
@@ -88,7 +90,8 @@ impl SeenStores {
     pub(super) fn judge(&self, export: &Export, survey: &Inventory) -> Verdict {
         let Export { entry, members, .. } = export;
         let group = entry.group;
-        // The catalog learns of a new epoch only after it has begun.
+        // Use the epoch that the replicas report, because the catalog learns of a new epoch only after that epoch has
+        // begun.
         if survey.epoch(group) > Some(entry.epoch) {
             return Verdict::Refuse(superseded(group));
         }

@@ -4,7 +4,8 @@
 //! not one moment.
 //!
 //! A pass surveys the hosts, exports the known groups, and then the children that those exports name. If a later survey
-//! finds a group that nothing names, any export may still hold its keys, so all exports are taken again first.
+//! finds a new group that no export names as a child, any export may predate that group's split and still contain its
+//! keys. So all exports are taken again before the new group is exported.
 //!
 //! Invariant: an attempt finishes only if each export that is not stale covers a read barrier of that attempt.
 //!
@@ -157,7 +158,8 @@ impl BackupSource {
         let _lock = self.lock(dir, &mut waiter).await?;
         let manifest = self.begin(dir, &cluster)?;
         let contents = Contents::resume(&manifest, earlier_exports(dir, &cluster, &mut waiter.reporter)?);
-        // The unlisted exports must not be found again once their groups are known.
+        // Delete the exports that were not kept. Otherwise a later attempt, which may know their groups, would reuse
+        // them.
         dir.remove_unlisted(contents.entries().chain(manifest.groups.iter().copied()))?;
         let earlier: Vec<_> = contents.entries().collect();
         let stores = if earlier.is_empty() { SeenStores::default() } else { SeenStores::read(dir)? };
@@ -179,7 +181,7 @@ impl BackupSource {
         let consistent = !options.allow_inconsistent && !options.allow_stale;
         let survey = if consistent { attempt.run_consistent().await? } else { attempt.run().await? };
         let mut added = attempt.added(&survey);
-        // A moment has accounted for all groups.
+        // A consistent backup has already accounted for every group of its moment, so it reports no group as added.
         added.retain(|_| !consistent);
         attempt.manifest.consistent = consistent && self.node.host().require_level(consistent::MOMENT_LEVEL).is_ok();
         attempt.read_catalog().await?;
@@ -244,7 +246,8 @@ impl BackupSource {
             if manifest.finished_unix_s.is_some() {
                 return Err(dir.cannot_resume("keys may have moved between groups since it began".to_owned()));
             }
-            // Nothing usable is lost. The exports must be deleted before the manifest vouches for them.
+            // Start the backup afresh. It was unfinished, so nothing usable is lost. Delete the old exports before
+            // writing the new manifest, which would otherwise make them look valid.
             dir.sync_exports()?;
             dir.remove_unlisted(std::iter::empty())?;
             dir.sync_exports()?;
@@ -309,7 +312,8 @@ fn earlier_exports(
             Ok(export) => drop(found.insert(name.group, export)),
             Err(error) if error.is_unusable() => {
                 tracing::warn!(dir = %dir.export(name).display(), %error, "removing a corrupt export from the backup");
-                // An older export may predate the split of a known group.
+                // Discard the group's older export too, because that export may predate a split whose child the backup
+                // knows.
                 found.remove(&name.group);
                 dir.remove_export(name)?;
             }
@@ -350,7 +354,8 @@ impl Attempt<'_, '_> {
     async fn run(&mut self) -> Result<Inventory, BackupError> {
         let (source, host) = (self.source, self.source.node.host());
         self.waiter.reporter.expect(BackupPhase::Barrier, host.registry.running().len());
-        // The barrier of a selected group waits for its hosts, and no other host is worth a wait.
+        // A backup of selected groups does not wait for silent hosts here. Each group's read barrier waits for that
+        // group's hosts, and the other hosts do not matter.
         let patience = if self.selected.is_some() { Duration::ZERO } else { self.options.barrier_timeout };
         let (mut tried, mut passes) = (BTreeSet::new(), 0);
         loop {
@@ -368,7 +373,8 @@ impl Attempt<'_, '_> {
             // A group that is deleted during an attempt makes that attempt incomplete. Its keys may have been moved.
             let is_gone = |group: &GroupId| passes == 0 && source.is_gone(&self.cluster, &survey, *group);
             let gone: Vec<_> = self.contents.lacking().filter(is_gone).collect();
-            // The check of the earlier exports has renewed those that are not stale.
+            // In the first pass only the stale exports are outdated, since `check_earlier_exports` has renewed the
+            // others.
             let outdated = self.contents.entries().filter(|entry| passes > 0 || entry.stale);
             let outdated = Vec::from_iter(outdated.map(|entry| entry.group));
             let is_accepted = self.accept(&survey, &added, &gone, &outdated, &mut tried).await?;
@@ -505,7 +511,8 @@ impl Attempt<'_, '_> {
                 self.export(survey, &wanted).await?;
                 continue;
             }
-            // A merge whose driver has failed ends without the lock, and a check needs no lock.
+            // Wait for the ranges that are merging or checking their keys. The backup's catalog lock excludes neither:
+            // a merge whose driver has failed finishes without the lock, and a check never takes it.
             let mut unsettled = self.contents.unsettled();
             unsettled.retain(|group| !self.failures.contains_key(group));
             if unsettled.is_empty()
@@ -628,7 +635,7 @@ impl Attempt<'_, '_> {
         self.leave_out_merged();
         let cluster = &self.cluster;
         let mut skipped: Vec<_> = self.contents.lacking().map(|g| self.explain(g)).chain(added).collect();
-        // The backup must be restorable as a whole.
+        // Drop each export whose keys are also in an ancestor's export, so that all exports can be restored together.
         let recorded_parent = |group| cluster.record(group)?.parent;
         for (group, ancestor) in self.contents.remove_overlapping(recorded_parent, |group| survey.has(group)) {
             let reason = format!("the export of group {ancestor} predates its split, and still holds its keys");
@@ -640,13 +647,13 @@ impl Attempt<'_, '_> {
         );
         skipped.sort_by_key(|skipped| skipped.group);
         skipped.dedup_by_key(|skipped| skipped.group);
-        // No silent host can hide a selected group.
+        // A backup of selected groups lists no unreachable hosts, since it knows its groups without asking those hosts.
         let unreachable =
             if skipped.iter().any(SkippedGroup::is_unselected) { Vec::new() } else { survey.unreachable() };
         let described = self.cluster_manifest(survey);
         let mut faults = self.contents.ownership_faults();
         faults.extend(survey.lacking_spaces(cluster, &described.groups));
-        // A skipped group explains a gap.
+        // If groups were skipped, keys without an owner are expected, so report only the overlaps.
         faults.retain(|fault| skipped.is_empty() || !fault.owners.is_empty());
         let unsettled = self.contents.unsettled().into_iter();
         let unsettled = unsettled.map(|group| format!("group {group} was merging, or checking its keys"));

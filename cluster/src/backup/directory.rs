@@ -69,7 +69,8 @@ pub(super) trait RemoteDisk: Disk {
     /// Fails the calls in progress, and all later ones.
     fn cancel(&self);
 
-    /// Lets the uploads together take the memory of this many large uploads. Call it once, before the first upload.
+    /// Sizes the uploads' shared memory budget for `count` concurrent large uploads. Call it once, before the first
+    /// upload.
     fn expect_uploads(&self, count: usize);
 
     /// Whether the server is known to refuse damaged uploads of up to this size.
@@ -129,7 +130,8 @@ impl BackupDir {
         self.bucket.as_ref().is_some_and(|bucket| bucket.verifies_uploads(bytes))
     }
 
-    /// Fails if the bucket has failed as a whole. An export that could not be read or written is then not to blame.
+    /// Fails if the bucket has failed as a whole. In that case, a failure to read or write an export does not mean that
+    /// the export is bad.
     pub fn check_available(&self) -> Result<(), BackupError> {
         let Some(Err(error)) = self.bucket.as_ref().map(|bucket| bucket.sync_dir(&self.path)) else { return Ok(()) };
         Err(match error.kind() {

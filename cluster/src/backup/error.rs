@@ -170,7 +170,7 @@ impl MomentObstacle {
         if silent.is_empty() { Self::Changing { groups, pause_max } } else { Self::NotPaused { hosts: silent, groups } }
     }
 
-    /// Whether another pause would only make writes wait again.
+    /// Whether the obstacle would persist through another pause of writes, so that a retry is pointless.
     pub(super) fn outlasts_pauses(&self) -> bool {
         matches!(self, Self::NotPaused { .. })
     }

@@ -73,7 +73,7 @@ impl<'a> Exporter<'a> {
         waiter.reporter.begin(BackupPhase::Export, tasks.len())?;
         let (mut waiting, mut in_flight, mut results) = (tasks.into_iter(), Vec::new(), Vec::new());
         let mut running = BTreeMap::<GroupId, Task<'_>>::new();
-        // A small export holds no turn while it waits for a bucket.
+        // More exports may be in flight for a bucket, because a small export releases its `Turn` before it is uploaded.
         let in_flight_max = if self.dir.is_bucket() { EXPORTS_MAX } else { at_once(self.host) };
         let outcome = async {
             loop {
@@ -101,7 +101,8 @@ impl<'a> Exporter<'a> {
         }
         .await;
         self.cancelled.store(true, Ordering::Relaxed);
-        // A host aborts an export to its spool when the fetch ends, and the export of a pin watches the flag.
+        // Only exports that a local replica writes directly into the backup need an explicit abort. A spooled export is
+        // aborted when its fetch ends, and the export of pinned state polls `cancelled`.
         let is_direct =
             |task: &&Task<'_>| !self.dir.is_bucket() && task.sources.holders.first() == Some(&self.host.config.host);
         for task in running.values().filter(|_| self.moment.is_none()).filter(is_direct) {

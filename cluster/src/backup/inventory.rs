@@ -28,7 +28,7 @@ pub(super) struct Inventory {
     hosts: Vec<HostId>,
     /// The hosts that did not answer.
     silent: BTreeSet<HostId>,
-    /// The hosts that could hide a group, or have lost one unnoticed.
+    /// The hosts that could have a group that no other host knows, or could have lost a group without anyone noticing.
     hiding: BTreeSet<HostId>,
     is_conclusive: bool,
     /// The key spaces that the hosts expect.
@@ -130,7 +130,7 @@ impl Inventory {
     ) -> Result<Self, BackupError> {
         let host = node.host();
         let retry_until = deadline(host, node.timing().inventory_retry.min(patience));
-        // The backup has read the catalog's groups already.
+        // Ask the catalog only if a host is silent, since the backup has already read the catalog's groups.
         let scope = Scope::new(CALL_TIMEOUT, Consult::IfSilent(CALL_TIMEOUT));
         let scope = Scope { grace: GRACE.min(patience), detail: Detail::Ranges, ..scope };
         // A replica that has just started may not have recovered its snapshot yet.
@@ -212,12 +212,14 @@ impl Inventory {
         holders.into_iter().map(|holder| holder.host).collect()
     }
 
-    /// The hosts of the replicas whose barriers prove nothing.
+    /// The hosts of the group's removed or fenced replicas, whose read barriers do not prove that they have all
+    /// acknowledged writes.
     pub(super) fn excluded(&self, group: GroupId) -> Vec<HostId> {
         self.groups.get(&group).map(|location| location.excluded.clone()).unwrap_or_default()
     }
 
-    /// Why no barrier of the group proves that it has all acknowledged writes.
+    /// Returns why the group must be skipped, if a host has fenced a quorum of its voters. No read barrier then proves
+    /// that a replica has all acknowledged writes.
     pub(super) fn dispute(&self, group: GroupId) -> Option<SkippedGroup> {
         let host = self.groups.get(&group)?.dissenter?;
         let reason = format!(
@@ -255,7 +257,7 @@ impl Inventory {
         self.silent.iter().copied().collect()
     }
 
-    /// The silent hosts that could hide a group.
+    /// The silent hosts that could have a group that no other host knows.
     pub(super) fn unreachable(&self) -> Vec<HostId> {
         self.hiding.iter().copied().collect()
     }

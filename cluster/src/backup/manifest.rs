@@ -259,7 +259,8 @@ impl BackupManifest {
             && self.unreachable.is_empty()
     }
 
-    /// The groups that the exports account for: no export holds what was split off into one of them.
+    /// The groups that the exports account for. If such a group was split off a parent, no export still contains the
+    /// keys that the split gave to it.
     #[doc(hidden)]
     pub fn known_groups(&self) -> BTreeSet<GroupId> {
         let skipped = self.skipped.iter().filter(|skipped| skipped.cause != SkipCause::Added);

@@ -6,10 +6,10 @@ use super::BackupDir;
 use std::collections::VecDeque;
 use std::thread::{self, ScopedJoinHandle};
 
-/// What one download holds at most.
+/// The most memory that one download uses.
 const MEMORY_BYTES: u64 = 20 << 20;
 const READS_MAX: u64 = 32;
-/// What a reader holds beside the downloaded bytes: a block of the snapshot, and buffers.
+/// The memory that a reader uses in addition to the downloaded bytes: a block of the snapshot, and buffers.
 const READER_BYTES: u64 = 384 << 10;
 
 impl BackupDir {

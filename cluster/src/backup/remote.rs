@@ -24,7 +24,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The time of a host's first turn at a barrier. It doubles with each round that a replica has answered.
+/// The first timeout for one host's read barrier. The timeout doubles after each round over the hosts, once a running
+/// replica has answered.
 const FIRST_TURN: Duration = Duration::from_secs(2);
 
 /// The other hosts, as one attempt at a backup uses them.
@@ -91,7 +92,8 @@ impl Remote {
         let deadline = rpc.after(timeout);
         loop {
             let hosts = self.hosts(&sources.holders);
-            // Every holder gets a turn, however short the timeout.
+            // Divide the timeout among the hosts that have the group, so that each is asked however short the timeout
+            // is.
             let share = timeout / u32::try_from(sources.holders.len().max(1)).unwrap_or(u32::MAX);
             for host in hosts {
                 if rpc.now() >= deadline {
@@ -105,7 +107,8 @@ impl Remote {
                         failure = at(host, &SkippedGroup::new(group, SkipCause::NoQuorum, reason));
                     }
                     Ok(Ok(passed)) => return Ok((host, passed)),
-                    // A replica that could give a stale export says more than a stopped replica.
+                    // Prefer to report the failure of a running replica, which could still give a stale export, over
+                    // that of a stopped replica.
                     Ok(Err(skipped))
                         if is_running(&skipped) || !(is_running(&failure) || skipped.cause.needs_other_host()) =>
                     {
@@ -124,8 +127,8 @@ impl Remote {
         }
     }
 
-    /// Puts an export into `dir`, from the first host that can provide one. A small export gives up its `turn`
-    /// before it goes to a bucket.
+    /// Puts an export into `dir`, from the first host that can provide one. A small export releases its concurrency
+    /// permit (`turn`) before it is uploaded to a bucket.
     pub(super) async fn export(
         &self,
         spec: ExportSpec,

@@ -84,7 +84,8 @@ impl ClusterScope {
         record.is_some_and(|record| life.ends_with(record.identity(life.group)))
     }
 
-    /// Whether `life` may identify the group that now has its ID: `life` is no twin, and its deletion has not begun.
+    /// Whether `life` may identify the group that now has its ID: the catalog has not given the ID to a different
+    /// group, and the deletion of `life` has not begun.
     pub(super) fn may_exist(&self, life: GroupIdentity) -> bool {
         match self.record(life.group) {
             Some(record) if record.is_deleted() => !life.ends_with(record.identity(life.group)),
@@ -137,14 +138,15 @@ impl ClusterScope {
         self.contents.summary.record.generation
     }
 
-    /// Whether an operation may have held the lock since `earlier` was written. A rebuilt or recovered catalog cannot
-    /// tell.
+    /// Whether an operation may have held the lock since `earlier` was written. A catalog that was rebuilt or recovered
+    /// since then does not know, so the answer is `true`.
     pub(super) fn has_operated_since(&self, earlier: &ClusterManifest) -> bool {
         (self.generation(), self.epoch, self.operations())
             != (earlier.generation, earlier.catalog_epoch, earlier.operations)
     }
 
-    /// Counts from the timeline's ID, since two restores on empty disks have the same generation and epoch.
+    /// The catalog's operation counter plus the timeline's ID. The ID distinguishes two clusters that were restored on
+    /// empty disks, which have the same generation and epoch.
     fn operations(&self) -> u64 {
         let timeline = self.node.host().timeline_status().id.unwrap_or_default();
         self.contents.summary.operations.wrapping_add(timeline.bits())

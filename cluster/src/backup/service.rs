@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// The files of an export.
 pub(crate) const FILES: [&str; 2] = ["snapshot.bin", "snapshot.meta"];
-/// The bytes per reply. Appends share the lane, and wait behind them.
+/// The bytes per reply. Raft appends use the same transport lane, so a larger reply would delay them.
 pub(super) const CHUNK_BYTES: u64 = 256 << 10;
 /// The most spools of a host: enough for four backups.
 const SPOOLS_MAX: usize = 64;
@@ -133,7 +133,8 @@ pub fn serve(node: &Arc<Node>, disk: SharedDisk, dir: PathBuf) {
     let service = Arc::new(Service { disk, dir, spools: Mutex::default() });
     node.serve(|node: Arc<Node>, Barrier { group, epoch }, call| async move {
         let replica = barrier::full_replica(node.host(), group, epoch)?;
-        // The reply needs time too.
+        // Give the barrier only three quarters of the remaining time, so that the reply arrives before the caller's
+        // deadline.
         let index = barrier::pass(&replica, node.rpc().until(call.deadline) * 3 / 4).await?;
         Ok(Passed { epoch: replica.epoch(), index, factory: node.host().factories.machine_of(group, replica.replica) })
     });
@@ -164,7 +165,7 @@ impl Spool {
 
     fn release(&self, node: &Node) {
         self.released.store(true, Ordering::Relaxed);
-        // The export of a pin watches the flag.
+        // An export of pinned state polls `released`, so only other exports need an explicit abort.
         let is_running = self.outcome.lock().is_none() && self.pinned.is_none();
         if let Some(replica) = node.host().group(self.group).filter(|_| is_running) {
             replica.abort_snapshots();

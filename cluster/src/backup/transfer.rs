@@ -119,7 +119,7 @@ impl Transfer {
 
 impl Drop for Joined {
     fn drop(&mut self) {
-        // A panic has dropped the reply, which fails the export.
+        // Ignore a panic of the thread: the panic has dropped the reply, so the export fails anyway.
         _ = self.0.take().map(JoinHandle::join);
     }
 }

@@ -117,7 +117,8 @@ impl Catalog {
         }
     }
 
-    /// Reads the rollback that has begun. Call this after another request, whose answer tells the cluster's level.
+    /// Reads the rollback that has begun. Call this after another request, whose reply tells this host the cluster's
+    /// finalized feature level.
     pub(crate) async fn rollback(&self, timeout: Duration) -> Result<Option<Rollback>> {
         if self.node.host().finalized_level() < ROLLBACK_LEVEL {
             return Ok(None);
@@ -135,7 +136,7 @@ impl Catalog {
         self.change(&Command::SetPolicy(change), timeout).await
     }
 
-    /// Records whether a host stays.
+    /// Records whether a host is active, leaving or retired.
     pub async fn set_host_state(&self, host: HostId, state: HostState, timeout: Duration) -> Result<()> {
         self.change(&Command::SetHostState(host, state), timeout).await
     }
@@ -163,7 +164,8 @@ impl Catalog {
         }
     }
 
-    /// Proposes only after a read. A leader without a quorum would append the entry, and might commit it much later.
+    /// Proposes a command only after a linearizable read has shown that the catalog has a quorum. A leader without a
+    /// quorum would still append the entry, and might commit it long after the call has failed.
     pub(crate) async fn change<T: DeserializeOwned>(&self, command: &Command, timeout: Duration) -> Result<T> {
         let deadline = self.node.rpc().after(timeout);
         self.group(GroupId::ZERO, timeout).await?;

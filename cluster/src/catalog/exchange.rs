@@ -2,10 +2,11 @@
 //!
 //! Invariants:
 //! - Proposed and established records only move to higher generations, and are durable before they take effect.
-//! - A host that has a record stays on its timeline.
+//! - A host that has a cluster record never switches to another timeline.
 //! - A host takes the record of a rebuilt catalog only if it has taken part in the rebuild, or may rejoin.
-//! - A host that joins a missed rebuild unasked forgets its deletions of later epochs, which may have been used again.
-//! - No deletion is recorded while the record changes.
+//! - A host that missed a rebuild of the catalog, and joins it without an operator's permission, forgets its deletions
+//!   of epochs after the first, because those epoch numbers may have been used again.
+//! - The host records no deletion of a group while its cluster record is changing.
 //! - A restore below feature level 3 started no timeline. A host that has missed such a restore forgets its deletions,
 //!   which the restore may have undone, before it takes the new record. It tells another host of a deletion only after
 //!   the two have compared their records.
@@ -83,7 +84,8 @@ impl Records {
             placement.flush()?;
         }
         let has_missed_rebuild = merged.established.is_some_and(|new| new.generation > 1 && !before.names(new.group));
-        // An operator lets a host rejoin only if no epoch has begun since.
+        // A rejoining host keeps its deletions, because an operator lets a host rejoin only if no new epoch has begun
+        // since the rebuild.
         if has_missed_rebuild && !host.stores.timeline.exclusion.is_rejoining() {
             host.factories.catalog().map_or(Ok(()), forget_deletions_of_later_epochs)?;
         }
@@ -98,8 +100,8 @@ impl Records {
     }
 }
 
-/// No restore or recovery begins a first epoch. So only the deletion of a later epoch could end an epoch that has begun
-/// since.
+/// Keeps only the deletions of first epochs. Restores and recoveries always begin a later epoch, so only the deletion
+/// of a later epoch could wrongly match a group that was restored or recovered since.
 fn forget_deletions_of_later_epochs(placement: &PlacementFile) -> io::Result<()> {
     placement.retain_deletions(|group| placement.deleted(group).is_some_and(|it| it.history().epoch() <= FIRST_EPOCH));
     placement.flush()
@@ -245,8 +247,8 @@ impl Node {
         Ok(())
     }
 
-    /// Whether no host's record names this catalog any more. An invitation can overtake the record of a later catalog,
-    /// so all hosts must answer unless this host's own record has moved past it.
+    /// Whether no host's cluster record names this catalog any more. A host can be invited into a newer catalog before
+    /// it gets that catalog's record. So all hosts must answer, unless this host's own record used to name the catalog.
     pub(crate) async fn is_replaced(&self, catalog: GroupId) -> bool {
         let records = &self.local().records;
         if records.stored().names(catalog) {

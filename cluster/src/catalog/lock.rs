@@ -21,7 +21,7 @@ const HOLDER_BYTES_MAX: usize = 256;
 #[must_use = "dropping it releases the lock"]
 pub struct CatalogLock {
     catalog: Catalog,
-    /// The renewing task ends when this is dropped.
+    /// The lock's token. The task that renews the lock ends when this `Arc` is dropped.
     token: Arc<u64>,
 }
 

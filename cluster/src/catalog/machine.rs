@@ -122,7 +122,7 @@ impl MachineFactory for CatalogFactory {
             snapshots_kept: 1,
             pre_vote: true,
             check_quorum: true,
-            // Every host reads the catalog each second.
+            // Quiescing is off, because every host reads the catalog each second.
             quiesce_after_nanos: 0,
             preferred: None,
             witness,

@@ -124,8 +124,8 @@ fn start_tasks(node: &Arc<Node>) {
     (node.local().on_record)(node);
 }
 
-/// Tells a host of the record at once. A new host may get replicas within moments, and a restore or a recovery needs
-/// the record to tie them to the cluster.
+/// Sends the cluster record to a host as soon as it connects. A new host may get replicas within moments, and a restore
+/// or a recovery needs the record to tell which cluster those replicas belong to.
 fn greet(node: Arc<Node>, host: HostId) {
     Arc::clone(&node).spawn(async move { _ = node.compare_records([host].into(), REQUEST_TIMEOUT).await });
 }

@@ -15,7 +15,7 @@ pub(crate) const ROLLBACK_LEVEL: u32 = 5;
 pub(crate) struct Rollback {
     /// The token of the rollback's lock.
     pub(crate) token: u64,
-    /// The groups to stop, each with the epoch before which it ends.
+    /// The groups to stop, each with an epoch. All replicas of earlier epochs are stopped.
     pub(crate) ended: BTreeMap<GroupId, GroupEpoch>,
     /// The hosts that were known to have replicas of those groups.
     pub(crate) hosts: BTreeSet<HostId>,

@@ -4,7 +4,8 @@
 //! asks before it begins the member, or else once it has joined the group. A group that was recorded in any other way
 //! has no free seat.
 //!
-//! Invariant: no two stores hold one seat, so no initial member forgets its votes and entries with its data directory.
+//! Invariant: no two stores hold the same seat. So an initial member whose data directory is lost cannot start afresh
+//! without its earlier votes and entries.
 
 use super::GroupRecord;
 use longboat_engine::StartError;
@@ -33,8 +34,8 @@ impl SeatRefusal {
     }
 }
 
-/// The taken seats of each group that is still in the epoch that was begun by hand. The origin of such a group covers
-/// its members, so the free seats need no entry.
+/// The taken seats of each group that is still in the epoch that was begun by hand. The group's origin fingerprint
+/// already identifies its initial members, so the free seats need not be stored.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seats(BTreeMap<GroupId, Vec<Holder>>);
 

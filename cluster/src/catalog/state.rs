@@ -74,15 +74,16 @@ impl Intent {
     }
 }
 
-/// A log entry. Its output is the type named here, or `()`.
+/// A command in the catalog's log. Each variant's documentation names the type of its output, unless that type is `()`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Command {
     Init(ClusterRecord),
-    /// An `Option<GroupRecord>`: the record that prevents the operation.
+    /// Records the intent to create, split or delete a group. Outputs an `Option<GroupRecord>`: the existing record
+    /// that prevents the operation.
     Begin(GroupId, GroupRecord, Intent),
-    /// Ends the creation or split of the group with this history.
+    /// Ends the creation or split of the group with this epoch and origin.
     Created(GroupId, u64),
-    /// Ends the deletion of the group with this history.
+    /// Ends the deletion of the group with this epoch and origin.
     Deleted(GroupId, u64),
     /// Frees a child's ID, because the call with this token has certainly not split.
     SplitRefused(GroupId, u64),
@@ -90,26 +91,27 @@ pub(crate) enum Command {
     SplitAbandoned(GroupId, Index),
     /// Merges a host's reports of its groups into the catalog.
     Mirror(Vec<(GroupId, GroupRecord)>),
-    /// A `Vec<GroupId>`.
+    /// Allocates this many group IDs. Outputs a `Vec<GroupId>`.
     Allocate(u32),
-    /// A [`Policy`].
+    /// Changes the policy. Outputs the new [`Policy`].
     SetPolicy(PolicyChange),
     Register(HostId, StoreId, Option<String>),
     SetHostState(HostId, HostState),
-    /// Marks the host as leaving, unless a host outside this set is leaving. A `bool`: whether the host is now leaving.
+    /// Marks the host as leaving, unless a host outside this set is leaving. Outputs a `bool`: whether the host is now
+    /// leaving.
     Leave(HostId, BTreeSet<HostId>),
-    /// Joins the lock's queue. An `Option<LockInfo>`: who is in the way.
+    /// Joins the lock's queue. Outputs an `Option<LockInfo>`: the earlier caller that blocks this one, if any.
     Lock(LockInfo),
-    /// A `bool`: whether this token holds the lock.
+    /// Renews the lock. Outputs a `bool`: whether this token holds the lock.
     Renew(u64),
-    /// Leaves the queue, unless the token was renewed after this index.
+    /// Releases the lock or leaves its queue, unless the token was renewed after this log index.
     Unlock(u64, Index),
     /// Takes in the merged groups that a host knows, since a rebuild or a recovery may have lost them.
     MirrorMerged(MergedGroups),
     /// Like `Mirror`, but also makes the descendants of recovered groups regrow if they have too few voters.
     MirrorLines(Vec<(GroupId, GroupRecord)>),
-    /// Begins the deletion of the group with this history, if `token` holds the lock. A `bool`: whether it has begun,
-    /// now or before.
+    /// Begins the deletion of the group with this epoch and origin, if `token` holds the lock. Outputs a `bool`:
+    /// whether the deletion has begun, now or earlier.
     DeleteLocked {
         group: GroupId,
         history: u64,
@@ -117,11 +119,11 @@ pub(crate) enum Command {
     },
     /// Allocates no ID below the given ID.
     SkipIds(GroupId),
-    /// Gives a store its seat in all of these groups or in none, and records the new groups. An
-    /// `Option<(GroupId, SeatRefusal)>`.
+    /// Gives a store its seat in all of these groups or in none, and records the new groups. Outputs an
+    /// `Option<(GroupId, SeatRefusal)>`: the first refused group, and why.
     TakeSeats(Holder, Vec<(GroupId, GroupRecord)>),
-    /// Records a rollback, if it holds the lock and its groups have only these children. A `bool`: whether it is
-    /// recorded.
+    /// Records a rollback, if it holds the lock and its groups have only these children. Outputs a `bool`: whether it
+    /// is recorded.
     BeginRollback(Rollback, Vec<GroupId>),
     /// Ends the rollback with this token. Its records take effect if the old replicas have `stopped`.
     EndRollback {
@@ -130,24 +132,26 @@ pub(crate) enum Command {
     },
 }
 
-/// A read. Its answer is the type named here.
+/// A read of the catalog. Each variant's documentation names the type of its answer.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Query {
-    /// A [`Summary`].
+    /// Answered with a [`Summary`].
     Summary,
-    /// An `Option<GroupRecord>`.
+    /// Answered with the group's record, as an `Option<GroupRecord>`.
     Group(GroupId),
-    /// A [`GroupPage`].
+    /// Answered with the [`GroupPage`] that follows this group ID.
     Groups(Option<GroupId>),
-    /// A `Vec<Unfinished>`, which is empty after the last page.
+    /// Answered with a `Vec<Unfinished>`: the page of intents that follows this group ID. It is empty after the last
+    /// page.
     Intents(Option<GroupId>),
-    /// A `Vec<Comparison>`, in the same order.
+    /// Answered with a `Vec<Comparison>`, which compares each reported group with its record, in the order of the
+    /// reports.
     Compare(Vec<(GroupId, GroupRecord)>),
-    /// A [`MergedGroups`]: the listed groups for which the catalog keeps only the ID.
+    /// Answered with a [`MergedGroups`]: the listed groups for which the catalog keeps only the ID.
     Merged(Vec<GroupId>),
-    /// An `Option<Rollback>`.
+    /// Answered with the rollback in progress, as an `Option<Rollback>`.
     Rollback,
-    /// A `Vec<(GroupId, GroupRecord)>`: the listed groups in which the host's seat is still free.
+    /// Answered with a `Vec<(GroupId, GroupRecord)>`: the listed groups in which the host's seat is still free.
     FreeSeats(HostId, Vec<GroupId>),
 }
 
@@ -183,7 +187,7 @@ pub(crate) struct State {
     hosts: BTreeMap<HostId, HostRecord>,
     groups: BTreeMap<GroupId, GroupRecord>,
     intents: BTreeMap<GroupId, (Index, Intent)>,
-    /// In the order of arrival.
+    /// The holders of the lock and the callers that wait for it, in the order of their arrival.
     locks: Vec<LockInfo>,
     live: u64,
     operations: u64,
@@ -322,7 +326,8 @@ impl State {
 
     fn compare(&self, group: GroupId, report: &GroupRecord) -> Result<GroupRecord, Comparison> {
         match merge(self.known(group), report) {
-            // If the answer were `Deleted`, the reporting host would delete its replica.
+            // The ID is that of a merged range, but the reported group has another factory. Answer `Clash`, because
+            // `Deleted` would make the reporting host delete its replica.
             Err(Comparison::Deleted)
                 if !(self.groups.contains_key(&group) || self.merged.has_factory(report.factory.as_deref())) =>
             {
@@ -432,7 +437,8 @@ impl State {
         }
     }
 
-    /// Moves a creation to the stores of its repeat, or else ends it and returns the record of the lost group.
+    /// Handles a repeated creation by replacing the recorded intent with the new one, which names the current stores.
+    /// If the group may already have served on stores that are gone, marks it as live instead, and returns its record.
     fn repeat_creation(&mut self, group: GroupId, repeat: Intent) -> Option<GroupRecord> {
         let Intent::CreateOn(_, stores, _) = &repeat else { return None };
         let (_, earlier) = self.intents.get_mut(&group)?;
@@ -461,7 +467,8 @@ impl State {
     fn mirror(&mut self, group: GroupId, report: &GroupRecord) {
         let known = self.known(group);
         let Ok(mut merged) = merge(known, report) else { return };
-        // A split may have had no intent, or an intent from before the first report of its parent's new epoch.
+        // A new child must regain as many voters as its parent. `begin` has not arranged that if the split had no
+        // intent, or if the intent preceded the first report of the parent's new epoch.
         let is_first = report.epoch == FIRST_EPOCH && !report.is_deleted() && known.is_none_or(|old| old.voters == 0);
         if let Some(parent) = merged.parent.and_then(|parent| self.groups.get(&parent))
             && is_first
@@ -473,7 +480,8 @@ impl State {
         self.set(group, Some(merged));
     }
 
-    /// A parent and its child are compared when the later of their first records arrives.
+    /// Merges the reports, and marks each child that has too few voters for its recovered parent as regrowing. A parent
+    /// and its child are compared once both have a record.
     fn mirror_lines(&mut self, reports: &[(GroupId, GroupRecord)]) {
         let mut fresh = BTreeSet::from_iter(reports.iter().map(|(group, _)| *group));
         fresh.retain(|group| self.known(*group).is_none());
@@ -549,7 +557,8 @@ impl State {
 
 /// The record after a host's report of a replica or a deletion, or why the report changes nothing.
 fn merge(known: Option<&GroupRecord>, report: &GroupRecord) -> Result<GroupRecord, Comparison> {
-    // A new epoch may be the first that the catalog hears of, such as after it has lost writes itself.
+    // Guess how many voters the group should have. The catalog may first hear of a group in a recovered epoch, as after
+    // the catalog has lost writes itself.
     let guessed = if report.is_regrowing { RECOVERED_VOTERS } else { report.voters };
     let Some(known) = known else { return Ok(GroupRecord { voters: guessed, ..report.clone() }) };
     let mut merged = known.clone();

@@ -68,13 +68,14 @@ impl GroupRecord {
         Self { state: GroupState::Deleted, origin, ..Self::live(None, epoch, None, Vec::new()) }
     }
 
-    /// The record of a gone group whose keys have returned to an ancestor. No replica starts in `epoch`, so the group
-    /// stays missing, and a replica that returns is superseded.
+    /// The record of a *displaced* group: a gone group whose keys an ancestor owns again. No replica ever starts in
+    /// `epoch`, so the group stays missing, and any old replica that reappears is superseded.
     pub(crate) fn displaced(epoch: GroupEpoch, parent: Option<GroupId>) -> Self {
         Self::live(None, epoch, parent, Vec::new())
     }
 
-    /// The record that displaces this record. A child that may never have been split off is still not missing.
+    /// Converts this record into that of a displaced group. The state is kept, so that a child whose split may never
+    /// have happened does not count as missing.
     pub(crate) fn to_displaced(&self, epoch: GroupEpoch, parent: Option<GroupId>) -> Self {
         Self { state: self.state, ..Self::displaced(epoch, parent) }
     }
@@ -261,7 +262,7 @@ pub struct Summary {
     pub locks: Vec<LockInfo>,
     /// How often the lock was granted to an [operation](LockKind::Operation).
     pub operations: u64,
-    /// How often a change may have made a replica obsolete.
+    /// The number of catalog changes that may have made a replica obsolete, such as deletions and new epochs.
     pub(crate) retractions: u64,
 }
 

@@ -161,8 +161,8 @@ impl Census {
         Some(RangeVersion { epoch, generation: self.descriptor(group)?.generation })
     }
 
-    /// The holders that can speak for the group. There are none if the catalog records an identity that has replaced
-    /// the holders' identity.
+    /// The holders whose state is that of the current group. There are none if the catalog records a later epoch or
+    /// another origin than theirs.
     pub(crate) fn current_holders(&self, group: GroupId) -> Vec<Holder<'_>> {
         let (mut holders, recorded) = (self.holders(group), self.record(group).map(|record| record.identity(group)));
         let relation = |holder: &Holder<'_>| recorded.map(|recorded| holder.replica.identity().relation_to(recorded));
@@ -204,7 +204,8 @@ impl Census {
             let is_seen = |trace: &Trace| {
                 trace.deleted.is_some() || trace.replica.as_ref().is_some_and(|replica| !replica.is_blank())
             };
-            // A range that was merged into another leaves no record.
+            // Without a catalog record, the child of a range does not count as unborn: it may have been merged into
+            // another range, which leaves no record.
             let is_open = |record: &GroupRecord| matches!(record.state, GroupState::Splitting | GroupState::Reserved);
             self.record(*child).map_or(!is_range, is_open) && !self.traces(*child).any(|(_, trace)| is_seen(trace))
         };

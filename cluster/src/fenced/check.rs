@@ -1,4 +1,4 @@
-//! The call in which a host asks a peer about its fences.
+//! The call in which a host asks a peer which of the calling host's replicas the peer has fenced.
 //!
 //! Invariant: a replica that is stopped or replays its log has an old membership, so the absence of a member from that
 //! membership proves nothing. A fence ends with the member's recorded removal, a later epoch, or the group's deletion.
@@ -79,7 +79,8 @@ impl Answer {
     fn judge(&mut self, fence: Fence, hosted: &HostedReplica) {
         let (members, is_running) = (&hosted.membership, hosted.state == HostedState::Running);
         let verdicts = match hosted.identity().relation_to(fence.life()) {
-            // Without a leader, the replica may be a restored replica that the cluster will refuse.
+            // A later epoch ends the fence only if it has a leader. Without one, the replica may come from a restore
+            // that the cluster will refuse.
             Relation::Supersedes if hosted.leader.is_some() => &mut self.ended,
             Relation::Same if members.removed.contains(&fence.replica) => &mut self.ended,
             Relation::Same if !is_running || !members.contains(fence.replica) => &mut self.undecided,

@@ -71,7 +71,8 @@ pub struct FenceReports {
     is_settled: bool,
     is_patient: bool,
     answered: BTreeSet<HostId>,
-    /// The host has had peers, and all of them had answered. Peers that join later cannot have fenced the host earlier.
+    /// Whether this host has had peers, and all of them have answered at some point. No later peer is awaited, since a
+    /// peer that joins later cannot have fenced this host before then.
     is_complete: bool,
 }
 

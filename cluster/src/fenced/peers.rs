@@ -1,8 +1,9 @@
 //! What a host's peers have said about its fences, and what it has yet to ask them.
 //!
 //! Invariants:
-//! - A report outlasts its peer's silence: other peers may be wiped too, and fenced replicas can serve each other.
-//! - A fence that has ended stays so, although a replica that has missed the repair keeps reporting it.
+//! - A peer's report of a fence is kept while that peer is silent. The other peers cannot disprove it: they may have
+//!   been wiped too, and fenced replicas can form a quorum with each other.
+//! - A fence that has ended is never reinstated, even if a replica that missed the repair keeps reporting it.
 
 use super::check::{Answer, CheckFences, Fence, ITEMS_MAX};
 use crate::Node;
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Default)]
 pub(super) struct Peers {
     peers: BTreeMap<HostId, Peer>,
-    /// No more than the members that this host has lost.
+    /// The fences that have ended. The set is bounded by the number of members that this host has lost.
     ended: BTreeSet<Fence>,
 }
 
@@ -42,7 +43,8 @@ impl Peers {
         self.peers.values_mut().for_each(|peer| peer.cleared_in = None);
     }
 
-    /// Returns the peers whose answer was conclusive. All hosts get to judge a new fence before this returns.
+    /// Asks the peers about fences, and returns those whose answer was conclusive. If an answer reveals a new fence,
+    /// all peers are asked again, since one may know that the fence has ended.
     pub(super) async fn ask(&mut self, node: &Node, rechecks_pending: bool) -> Vec<HostId> {
         let before = self.known();
         let mut conclusive = self.ask_once(node, rechecks_pending).await;
@@ -71,7 +73,7 @@ impl Peers {
             self.record(host, incarnations[&host], answer);
         }
         if !known.is_empty() {
-            // This host's own new replicas know of the repair.
+            // Also ask this host itself: its new replicas may show that a repair has ended a fence.
             let own = CheckFences { only: Some(BTreeSet::new()), known }.answer(node, node.rpc().id()).await;
             self.ended.extend(own.into_iter().flat_map(|answer| answer.ended));
         }

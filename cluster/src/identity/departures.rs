@@ -5,7 +5,8 @@ use longboat_engine::STORE_NOT_KNOWN;
 use longboat_raft::{HostId, StoreId};
 use std::collections::BTreeSet;
 
-/// Joins gossip's retirements, the bans of recoveries, the catalog's host states and the caller's decommissions.
+/// The hosts that have left or are leaving, combined from four sources: the retirements that gossip spreads, the bans
+/// of recoveries, the catalog's host states and the caller's decommissions.
 #[derive(Default)]
 pub(crate) struct Departures {
     retired: BTreeSet<HostId>,

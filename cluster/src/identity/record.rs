@@ -13,9 +13,10 @@ use std::{fmt, io};
 const FILE: &str = "cluster";
 const MAGIC: &[u8; 8] = b"LBCLUST1";
 const FILE_BYTES_MAX: u64 = 4096;
-/// The epochs that an online restore leaves to each earlier generation.
+/// The number of epochs that an online restore skips for each earlier generation of the catalog.
 const EPOCHS_PER_GENERATION: u64 = 1000;
-/// The most epochs that are left to all earlier generations together. The result fits in a signed 16-bit number.
+/// The most epochs that a restore skips for all earlier generations together. The result fits in a signed 16-bit
+/// number.
 const EARLIER_EPOCHS_MAX: u64 = 30_000;
 
 /// The random ID that a cluster gets when it is initialized. Rebuilds keep it.
@@ -85,7 +86,8 @@ impl ClusterRecord {
         self.cluster == other.cluster && self.group != other.group
     }
 
-    /// A rebuild raises the generation too, but gives the catalog another group.
+    /// Whether this is the `earlier` catalog after a restore: the same group in a higher generation. A rebuild also
+    /// raises the generation, but uses a new group.
     pub(crate) fn is_restored_from(self, earlier: Self) -> bool {
         self.generation > earlier.generation && self.group == earlier.group
     }
@@ -123,7 +125,8 @@ impl Stored {
         self.records().all(|record| host.stores.timeline.bind(record.cluster.0))
     }
 
-    /// Has the host keep these groups from the application, and stay with their cluster.
+    /// Tells the host that the recorded groups are catalogs, which the application may not use, and binds the host to
+    /// their cluster.
     pub(crate) fn note_catalogs(&self, host: &HostShared) {
         self.bind(host);
         self.established.inspect(|record| host.stores.timeline.establish(record.cluster.0));

@@ -95,7 +95,8 @@ impl Claims {
         with_split: Option<GroupEpoch>,
         is_of_same_life: impl Fn(GroupId) -> bool,
     ) -> Option<GroupId> {
-        // Whatever took the keys back would have ended the claims below `child`.
+        // There is no rival if the parent has had only one epoch, or if a live group at or below `child` still has a
+        // claim. A restore or recovery that gave the keys back to the parent would have ended that claim.
         if !self.renewed.contains(&parent) || self.certain.has(parent, child) {
             return None;
         }

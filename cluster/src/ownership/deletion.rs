@@ -1,10 +1,11 @@
 //! Deletes a range only if it still has the keys that its caller saw. A small range can take over its neighbour at any
 //! time.
 //!
-//! The deletion holds the catalog's lock as a backup does, while it reads the range, and the catalog takes its intent
-//! only under that lock. The driver of a merge holds the lock as an operation. The driver continues only if it kept the
-//! lock until its target was reserved, and no deletion of either range is recorded. So either the deletion sees the
-//! merge or the merge sees the deletion, however slow either is.
+//! The deletion holds the catalog's lock as `LockKind::Backup` while it reads the range, and the catalog records the
+//! intent to delete only under that lock. The driver of a merge holds the lock as `LockKind::Operation`, so the two
+//! exclude each other. The driver continues only if it kept the lock until its target was reserved, and no deletion of
+//! either range is recorded. So either the deletion sees the merge or the merge sees the deletion, however slow either
+//! is.
 
 use super::{KeySpace, RangeView, Ranges, view};
 use crate::catalog::state::{Query, Unfinished};
@@ -164,7 +165,8 @@ async fn delete(
     let life = match begun(catalog, group, left()).await?.filter(|life| life.epoch() == expected.epoch) {
         Some(life) => life,
         None => {
-            // The first check needs no lock, so that a range which does not answer holds up nothing else.
+            // Check once before taking the catalog's lock, so that a range which does not answer never blocks other
+            // users of the lock.
             check(catalog, group, expected, deadline).await?;
             let lock = catalog.lock(LockKind::Backup, &format!("the deletion of range {group}"), left()).await?;
             let life = check(catalog, group, expected, deadline).await?;
@@ -198,7 +200,7 @@ async fn check(
         Some((generation, _)) if (life.epoch(), generation) != (expected.epoch, expected.generation) => {
             Err(ClusterError::RangeChanged(group))
         }
-        // The merge's Commit may be on the way.
+        // Refuse, because the merge's `Commit` command may already be in flight, and would give the range more keys.
         Some((_, RangeState::Merging)) => Err(ClusterError::Invalid(format!(
             "range {group} is taking over its right neighbour, so nothing was deleted; that ends once both have a \
              quorum, and gives it another version"

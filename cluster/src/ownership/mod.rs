@@ -116,7 +116,7 @@ fn stopped(survey: &Survey) -> Vec<GroupId> {
 pub(crate) async fn faults(node: &Arc<Node>, first: &Survey, timeout: Duration) -> Result<Problems, ClusterError> {
     let paused = lasting(node, Ranges::of(first).paused(), timeout).await?;
     let paused = paused.into_iter().map(|(group, descriptor)| (group, descriptor.state)).collect();
-    // A gap at a retired range is among the pauses.
+    // Pass no stranded ranges: the gap that a retired range leaves is already reported in `paused`.
     Ok(Problems { faults: confirmed_faults(node, first, &BTreeSet::new(), timeout).await?, paused })
 }
 
@@ -136,7 +136,8 @@ async fn lasting(
     Ok(paused)
 }
 
-/// The `stranded` ranges are retired, and explain no gap.
+/// The faults in the survey `first` that a second survey confirms. The `stranded` ranges have stayed retired too long
+/// for a merge in progress, so a gap at their keys is still reported.
 async fn confirmed_faults(
     node: &Arc<Node>,
     first: &Survey,
@@ -254,7 +255,7 @@ impl<'a> Ranges<'a> {
         })
     }
 
-    /// Whether the leader of `group` has applied every split that may have led to `other`.
+    /// Whether the leader of `group` has applied every split that may have created `other` or one of its ancestors.
     fn is_current(&self, group: GroupId, other: GroupId) -> bool {
         let split = newest(&self.0[&other]).split;
         leader(&self.0[&group]).is_some_and(|(own, range)| own.row.applied >= range.last.min(split))
@@ -265,7 +266,7 @@ impl<'a> Ranges<'a> {
 pub(crate) fn in_whole_spaces(survey: &Survey) -> BTreeSet<GroupId> {
     let ranges = Ranges::of(survey);
     let faulty = BTreeSet::from_iter(ownership_faults(ranges.descriptors()).into_iter().map(|fault| fault.space));
-    // A key space of which only retired ranges are left has no fault either.
+    // Start from the key spaces that have an owner, because a key space with only retired ranges also shows no fault.
     let whole = BTreeSet::from_iter(ranges.spaces().into_iter().filter(|space| !faulty.contains(*space)));
     ranges.descriptors().filter(|(_, range)| whole.contains(&range.space)).map(|(group, _)| group).collect()
 }

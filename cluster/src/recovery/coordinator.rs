@@ -88,7 +88,7 @@ pub(crate) async fn record_absent_relatives(
     coordinator.mirror(catalog, &listing.missing_records()).await
 }
 
-/// Whether the catalog serves, given the step of its group.
+/// Whether the catalog's group has a quorum, which is the case if its planned recovery step is `Nothing`.
 fn has_quorum(catalog: &BTreeMap<GroupId, Step>) -> bool {
     catalog.values().all(|step| matches!(step, Step::Nothing))
 }
@@ -104,7 +104,8 @@ impl Coordinator {
 
     async fn run(mut self) -> Result<RecoveryReport> {
         self.report(RecoveryPhase::Check, 0, self.survivors.len());
-        // A mistyped ID leaves a lost host among the survivors.
+        // If the operator mistyped a host ID, the host that is really lost counts as a survivor and fails the check. So
+        // report an unknown ID in preference to that failure.
         let ban = self.check().await.map_err(|error| self.check_known(|_| false).err().unwrap_or(error))?;
         self.check_one_cluster().await?;
         self.check_names().await?;
@@ -116,7 +117,8 @@ impl Coordinator {
             let (listing, mut catalog) = self.list_with_catalog().await?;
             let is_recorded = listing.records().is_some() && has_quorum(&catalog);
             let is_over = self.options.dry_run || round == ROUNDS_MAX;
-            // The catalog's records decide the other groups, and a survivor may not have applied the latest records.
+            // Recover the catalog first. Its records decide how the other groups are recovered, and until it serves
+            // again, its surviving replica may not have applied the latest records.
             if !is_over {
                 let orders = self.next_orders(&listing, &mut catalog).await?;
                 if !orders.is_empty() {
@@ -147,8 +149,9 @@ impl Coordinator {
         unreachable!("the last round has no orders")
     }
 
-    /// Has the survivors report the ranges that the catalog lacks. A recovered range looks in the catalog for its
-    /// rivals on the hosts that are silent by then, and would otherwise serve their keys too.
+    /// Has the survivors report the ranges that the catalog lacks. A recovered range relies on the catalog to find
+    /// overlapping ranges whose hosts no longer answer. If the catalog lacked such a range, both ranges would serve the
+    /// same keys.
     async fn complete_catalog(&self, listing: &Listing) -> Result<()> {
         let (catalog, rpc) = (self.node.catalog()?, self.node.rpc());
         for host in listing.hosts_of_unlisted_ranges() {
@@ -164,7 +167,8 @@ impl Coordinator {
     }
 
     /// Lets the catalog's leader finish a rollback that has waited for the lost hosts, and returns whether the rollback
-    /// has finished. A rollback that takes longer is overtaken: its groups continue with their old state.
+    /// has finished. If the rollback takes too long, the recovery overrides it, and the rollback's groups continue with
+    /// their old state.
     async fn await_rollback(&self) -> Result<bool> {
         let (catalog, rpc) = (self.node.catalog()?, self.node.rpc());
         let until = rpc.after((4 * self.node.timing().lock_lease).min(rpc.until(self.deadline) / 4));
@@ -206,8 +210,8 @@ impl Coordinator {
 
     async fn ban(&self, ban: &Ban) -> Result<()> {
         let (own, date) = (self.node.rpc().id(), Date { unix_nanos: self.node.host().clock.unix_nanos() });
-        // The hosts are asked in order. If two coordinators name each other as lost, the first host that both reach
-        // admits only one coordinator.
+        // Send the ban to the hosts in the order of their IDs, and to this host last. If two coordinators name each
+        // other as lost, the first host that both reach then accepts the ban of only one of them.
         for host in self.survivors.iter().copied().filter(|host| *host != own).chain([own]) {
             if !self.options.lost.is_empty() {
                 self.ask(host, &date).await?;
@@ -272,7 +276,8 @@ impl Coordinator {
         Ok(Ban { stores: stores.into_iter().collect() })
     }
 
-    /// Two clusters can have groups with the same ID and origin, whose logs say nothing about each other.
+    /// Fails if the survivors belong to different clusters. Two clusters can have groups with the same ID and origin,
+    /// and the logs of such groups cannot be compared.
     async fn check_one_cluster(&self) -> Result<()> {
         let (request, mut clusters) = (Exchange::default(), BTreeMap::<_, Vec<_>>::new());
         for (host, reply) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &request)).all().await {
@@ -355,8 +360,8 @@ impl Coordinator {
         Ok((listing, catalog))
     }
 
-    /// The survivors that have missed a start of a lost host, which another survivor has seen. The lost host may have
-    /// been restored between the two starts.
+    /// The survivors that have not seen the latest incarnation of a lost host, although another survivor has. The lost
+    /// host may have been restored before that incarnation started.
     async fn find_cut_off(&self) -> Result<BTreeSet<HostId>> {
         let (request, mut seen) = (LastStarts { hosts: self.options.lost.clone() }, Vec::new());
         for (host, starts) in FanOut::new(self.survivors.clone(), |host| self.ask(host, &request)).all().await {
@@ -383,7 +388,8 @@ impl Coordinator {
         Ok(listing)
     }
 
-    /// Whether another call has advanced one of these groups since the listing, so that a report would be out of date.
+    /// Whether another recovery call has changed the epochs of one of these groups since `listing` was taken, so that a
+    /// report would be out of date.
     async fn is_overtaken(&self, listing: &Listing, steps: &BTreeMap<GroupId, Step>) -> Result<bool> {
         if steps.is_empty() {
             return Ok(false);
@@ -484,26 +490,29 @@ impl Coordinator {
         Ok(deletions)
     }
 
-    /// The orders that this call has not tried. New orders are decided again once their groups' logs cannot change.
+    /// Returns the epoch orders that this call has not yet tried. Before proposing a new order, it stops the group's
+    /// replicas and plans the group again, so that the choice rests on logs that can no longer change.
     async fn next_orders(&self, listing: &Listing, steps: &mut BTreeMap<GroupId, Step>) -> Result<Vec<EpochOrder>> {
         let stop =
             |step: &Step| if let Step::Propose(order) = step { Some((order.group, Some(order.epoch))) } else { None };
         let stops = steps.values().filter_map(stop).collect();
         steps.extend(self.plan(listing, stops).await?);
         let mut orders = Vec::from_iter(steps.values().filter_map(Step::order).cloned());
-        // A crash may have come between the start of a parent and that of its child.
+        // Repeat an order if one of its children exists nowhere: its host may have crashed after starting the parent,
+        // but before starting that child.
         let is_unborn = |child: &GroupId| matches!(steps.get(child), Some(Step::Gone));
         let unfinished = listing.orders().filter(|order| self.survivors.contains(&order.host));
         let unfinished = unfinished.filter(|order| order.children.keys().any(is_unborn));
         let is_settled = |order: &&EpochOrder| steps.get(&order.group).is_none_or(|step| matches!(step, Step::Nothing));
         orders.extend(unfinished.filter(is_settled).cloned());
         orders.retain(|order| !self.tried.contains(&(order.group, order.epoch)));
-        // Parents go first: a child's new epoch no longer shows which entry has created it.
+        // Recover parents before their children. Once a child is in a new epoch, its identity no longer shows which
+        // entry of the parent's log created it.
         orders.sort_by_cached_key(|order| listing.depth(order.group));
         Ok(orders)
     }
 
-    /// The progress includes the orders of earlier rounds.
+    /// Carries out the orders in batches. The reported progress also counts the orders of earlier rounds.
     async fn carry_out_in_batches(&mut self, orders: &[EpochOrder]) -> Result<()> {
         let (size, earlier) = ((orders.len() / BATCHES).clamp(BATCH_ORDERS_MIN, PAGE_GROUPS), self.tried.len());
         let total = earlier + orders.len();
@@ -533,7 +542,8 @@ impl Coordinator {
             self.failures.remove(&order.group);
             by_host.entry(order.host).or_insert_with(|| Execute { orders: Vec::new() }).orders.push(order);
         }
-        // An adopted order may name a host that is lost now. The next round replaces it.
+        // An order adopted from an earlier recovery may name a host that has since been lost. Skip it; the next round
+        // replaces that order.
         by_host.retain(|host, _| self.survivors.contains(host));
         let replies = FanOut::new(by_host.keys().copied(), |host| self.ask(host, &by_host[&host])).all().await;
         for (host, failures) in replies {
@@ -600,7 +610,8 @@ impl Coordinator {
         Ok(report)
     }
 
-    /// The groups that serve by an order which this call has neither carried out nor planned.
+    /// The groups that serve again because of an earlier recovery call: this call has neither carried out nor planned
+    /// their epoch orders.
     fn recovered_earlier(
         &self,
         listing: &Listing,
@@ -695,7 +706,8 @@ impl Coordinator {
     fn recorded_groups(&self, listing: &Listing) -> Option<Vec<GroupId>> {
         let records = listing.records()?;
         let exists = |record: &GroupRecord| match record.state {
-            // The first members serve before the others have started, and before the outcome is recorded.
+            // A group that is being created may already have served on the lost hosts: its first members serve before
+            // the others start, and before the catalog records the creation as finished.
             GroupState::Creating if !record.has_begun() => record.hosts.iter().any(|host| self.lost.contains(host)),
             _ => record.has_begun(),
         };
@@ -765,7 +777,8 @@ impl Coordinator {
         let without = |group, outcome, reason| GroupRecovery { group, outcome, host: None, epoch: None, reason };
         let failure = |group| self.failures.get(&group).cloned();
         let has_begun = |group, epoch| listing.newest(group).is_some_and(|newest| newest.epoch >= epoch);
-        // An order says nothing about the epoch that a later restore has begun.
+        // Ignore an order if the group is already in a later epoch, as after a restore, since the order does not
+        // describe that epoch.
         let is_current = |order: &EpochOrder| listing.newest(order.group).is_none_or(|new| new.epoch <= order.epoch);
         let owners = absorbed.iter().filter_map(|order| Some((order.group, order.absorbed_by()?.group)));
         let (owners, mut groups) = (BTreeMap::from_iter(owners), BTreeMap::new());
@@ -814,7 +827,8 @@ impl Coordinator {
     }
 }
 
-/// The outcomes of an order that was carried out. A child may have acknowledged writes on the lost hosts.
+/// The outcomes for the group and the children of an order that was carried out. A child is never reported as whole,
+/// since it may have acknowledged writes on the lost hosts.
 fn recovered(order: &EpochOrder) -> impl Iterator<Item = (GroupId, GroupRecovery)> + '_ {
     let children = order.children.iter().map(|(child, epoch)| (*child, *epoch, false));
     [(order.group, order.epoch, order.is_whole)].into_iter().chain(children).map(|(group, epoch, is_whole)| {

@@ -35,19 +35,21 @@ impl<'a> Survivors<'a> {
         members.filter(move |log| Some(log.epoch) == epoch)
     }
 
-    /// Whether the group can continue without a recovery. A member that is only stopped or not started yet counts.
+    /// Whether the group can continue without a recovery. A member that is merely stopped, or has not started yet,
+    /// counts towards the quorum.
     pub fn has_quorum(self) -> bool {
         let committed = self.latest().map(|log| &log.memberships[committed(log)]);
         let Some(current) = committed.max_by_key(|members| members.change_id) else { return false };
-        // The next leader commits the changes in its log.
+        // The next leader will commit the membership changes in its log, so the last membership of the most advanced
+        // log needs a quorum too.
         let next = self.latest().max_by_key(|log| log.last).and_then(|log| log.memberships.last()).unwrap_or(current);
         if [current, next].iter().all(|members| self.is_served(members)) {
             return true;
         } else if [current, next].iter().any(|members| is_blocked(members, |id| self.is_missing(members, id))) {
             return false;
         }
-        // A witness that is ahead of all other survivors votes for nobody. A replica without state first supplies its
-        // log.
+        // A witness whose log is ahead of all other survivors refuses every candidate its vote. A full replica that has
+        // lost its state does not block a candidate in this way if it can first send the candidate its log.
         let can_win = |candidate: &ReplicaLog| {
             let supplies = |log: &ReplicaLog| {
                 let reaches = log.terms.first().is_some_and(|start| *start <= candidate.last);
@@ -85,7 +87,8 @@ impl<'a> Survivors<'a> {
     /// Like [`Self::choose`], but a replica whose state is deferred comes last among equal logs.
     pub(super) fn choose_avoiding(self, is_deferred: impl Fn(&ReplicaLog) -> bool) -> Option<Choice<'a>> {
         let intact = self.logs.iter().filter(|log| log.is_intact && !log.memberships.is_empty());
-        // A deposed leader's entry can end a log in a later term than the committed entry that replaced it.
+        // The last term alone can mislead: a log can end with a deposed leader's entry, whose term is later than that
+        // of the committed entry which replaced it. So prefer a log that has all entries known to be committed.
         let is_current = |log: &ReplicaLog| intact.clone().all(|other| other.epoch != log.epoch || covers(log, other));
         let rank = |log: &&ReplicaLog| (log.epoch, is_current(log), log.last, !is_deferred(log), Reverse(log.host));
         let log = intact.clone().max_by_key(rank)?;
@@ -95,8 +98,8 @@ impl<'a> Survivors<'a> {
         Some(Choice { log, is_whole: !is_behind && self.were_in_every_quorum(log) })
     }
 
-    /// A survivor whose committed members show that it has another history than `log`. One of the two has begun the
-    /// group anew, so the positions of their logs say nothing about each other.
+    /// A survivor whose committed membership shows that its log and `log` come from two separate creations of the
+    /// group. The terms and indexes of two such logs cannot be compared.
     pub fn rival_of(self, log: &ReplicaLog) -> Option<&'a ReplicaLog> {
         let has_data = |other: &&ReplicaLog| !other.memberships.is_empty() && !other.last.1.is_zero();
         let mut others = self.logs.iter().filter(|other| other.epoch == log.epoch).filter(has_data);

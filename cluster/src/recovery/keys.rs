@@ -23,7 +23,8 @@ pub(super) struct KeyCheck<'a> {
     pub(super) survivors: &'a BTreeSet<HostId>,
     pub(super) deadline: Time,
     pub(super) listing: &'a Listing,
-    /// Groups have yet to be recovered. No check ends until then, and a check may revive any retired range.
+    /// Whether this is a dry run in which some groups still need recovery. Ranges cannot finish checking their keys
+    /// before that recovery, and such a check may bring any retired range back into service.
     pub(super) is_preview: bool,
 }
 

@@ -11,10 +11,11 @@
 //! Invariants:
 //! - An order is carried out only after all survivors have accepted it. A coordinator adopts any order that it meets,
 //!   so a group has one order per epoch.
-//! - A deletion excuses only the epoch that it names, and earlier epochs. The new epoch is above the catalog's, and a
-//!   survivor from another epoch or origin than the catalog's is never reported as *whole*, that is, as having every
-//!   acknowledged write. Without the catalog, a survivor is not whole if it has had no leader since some host started,
-//!   or if it is among a minority of the hosts. A survivor that has missed a start of a lost host is never whole.
+//! - A recorded deletion exempts a group from recovery only in the deleted epoch and earlier epochs. The new epoch is
+//!   above the catalog's, and a survivor from another epoch or origin than the catalog's is never reported as *whole*,
+//!   that is, as having every acknowledged write. Without the catalog, a survivor is not whole if it has had no leader
+//!   since some host started, or if it is among a minority of the hosts. A survivor that has not seen the latest known
+//!   incarnation of a lost host is never whole.
 //! - A superseded replica is deleted only after the new epoch has had a leader.
 //! - A recovery never gives a key two owners: a parent whose log lacks the split of an existing child is refused. A
 //!   parent is also refused if it lacks the split towards a later descendant, or may lack it because nothing records

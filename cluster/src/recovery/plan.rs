@@ -60,7 +60,7 @@ pub(super) struct Listing {
     pub(super) spaces: BTreeSet<KeySpace>,
     /// The survivors' stores.
     pub(super) stores: BTreeMap<HostId, StoreId>,
-    /// The survivors that have missed a start of a lost host, although another survivor has seen that start.
+    /// The survivors that have not seen the latest incarnation of a lost host, although another survivor has.
     pub(super) cut_off: BTreeSet<HostId>,
     /// See [`Self::is_outnumbered_by`].
     pub(super) is_minority: bool,
@@ -102,7 +102,8 @@ impl Listing {
         let (mut bypassed, mut untraced) = (BTreeMap::<GroupId, BTreeMap<_, _>>::new(), BTreeMap::new());
         for (&parent, orphans) in self.splits.iter().filter(|(parent, _)| !self.has_state(**parent)) {
             let gone = self.line(parent).take_while(|group| !self.has_state(*group)).last();
-            // A group that merges checks its keys itself, and nothing records its merged ancestors.
+            // Skip the ranges that can merge: such a range checks for overlapping keys itself, and nothing records its
+            // ancestors that were merged away.
             let orphan = orphans.keys().find(|orphan| !self.merges(**orphan));
             let (Some(gone), Some(&orphan)) = (gone, orphan) else { continue };
             if let Some(ancestor) = self.parents.get(&gone) {
@@ -237,7 +238,8 @@ impl Listing {
         })
     }
 
-    /// A relative that may have got the keys of a displaced group, through an ancestor's epoch that no survivor has.
+    /// A relative that may now own the keys of a displaced group. The relative would have got them from an epoch of a
+    /// common ancestor that no survivor has.
     fn possible_heir(&self, group: GroupId) -> Option<GroupId> {
         let is_present = |ancestor: GroupId| {
             let epoch = self.newest(ancestor).filter(|_| self.has_state(ancestor)).map(|newest| newest.epoch);
@@ -249,15 +251,15 @@ impl Listing {
                 let has_both = |host| [child, sibling].into_iter().all(|it| self.has_split(ancestor, host, it));
                 self.replicas(ancestor).any(|(host, _)| has_both(host))
             };
-            // Two of them would be recovered together. The epoch that has displaced the later group counts as a third
-            // epoch.
+            // Two displaced relatives whose replicas have reappeared would be recovered together. They can conflict
+            // only if the ancestor has had at least three epochs, counting the epoch that displaced the later group.
             let has_third_life = self.record(ancestor).is_some_and(|record| record.epoch.0 > FIRST_EPOCH.0 + 1);
             let returned = || self.returned.beside(ancestor, child, is_of_same_life).filter(|_| has_third_life);
             self.claims.rival(ancestor, child, None, is_of_same_life).or_else(returned)
         })
     }
 
-    /// Whether the group checks its keys itself.
+    /// Whether the group is a range that can merge. Such a range checks for overlapping keys itself in each new epoch.
     fn merges(&self, group: GroupId) -> bool {
         self.groups.get(&group).is_some_and(|all| all.values().any(|trace| trace.merges))
     }
@@ -269,7 +271,8 @@ impl Listing {
         self.parents.get(&group).copied().filter(|parent| !is_known && self.merges(*parent))
     }
 
-    /// The key spaces whose first groups the catalog lacks. Only a whole catalog shows that they were never created.
+    /// The key spaces whose first groups have no catalog record. This proves that they were never created only if the
+    /// catalog has lost no writes.
     fn unrecorded_spaces(&self) -> impl Iterator<Item = &KeySpace> {
         self.spaces.iter().filter(|space| self.records().is_some_and(|all| !all.contains_key(&space.first)))
     }
@@ -281,7 +284,8 @@ impl Listing {
             return Some(GroupRecord::live(Some(space.factory.clone()), FIRST_EPOCH, None, Vec::new()));
         }
         let parent = self.parents.get(&gone).copied().or_else(|| *self.ancestors.get(&gone)?);
-        // Nothing records the children that were merged since.
+        // Ignore the children that a merging range lists: a child may have been merged away since, which leaves no
+        // record.
         let listed = parent.filter(|parent| !self.merges(*parent)).and_then(|parent| self.groups.get(&parent));
         let is_named = self.ancestors.contains_key(&gone)
             || listed.is_some_and(|traces| traces.values().any(|trace| trace.has_child(gone)));
@@ -347,7 +351,8 @@ impl Listing {
         members.max_by_key(|replica| (replica.epoch, replica.membership.change_id))
     }
 
-    /// A leader that has lost its state is not listed as such.
+    /// Whether a replica reports that it leads the group in `epoch`. A leader that has lost its state does not report
+    /// itself as the leader.
     fn has_leader(&self, group: GroupId, epoch: GroupEpoch) -> bool {
         self.replicas(group).any(|(_, replica)| replica.epoch == epoch && replica.leader == Some(replica.replica))
     }
@@ -408,12 +413,13 @@ impl Listing {
         (has_begun && is_blocked(members, |id| !runs(id))).then(|| &idle - lost)
     }
 
-    /// The groups that merge.
+    /// The groups that are ranges which can merge.
     fn ranges(&self) -> Vec<GroupId> {
         self.groups().filter(|group| self.merges(*group)).collect()
     }
 
-    /// The groups that merge and, if a catalog that is behind may not list them, their children.
+    /// The ranges that can merge. If the catalog may have lost writes, their children are included too, since the
+    /// catalog may not list them.
     pub(super) fn maybe_merged(&self) -> Vec<GroupId> {
         let parents = self.groups.values().flat_map(BTreeMap::values).filter(|it| it.merges && self.is_catalog_behind);
         Vec::from_iter(BTreeSet::from_iter(parents.flat_map(Trace::children).chain(self.ranges())))
@@ -431,7 +437,8 @@ impl Listing {
         let Some(newest) = self.newest(group).filter(|newest| self.has_leader(group, newest.epoch)) else {
             return Vec::new();
         };
-        // A new member is in the first epoch until it hears from the group.
+        // A joining member reports the first epoch until it hears from the group, so an earlier epoch alone does not
+        // make it superseded.
         let is_former =
             |r: &HostedReplica| !r.membership.hosts.is_empty() || newest.membership.removed.contains(&r.replica);
         let earlier = self.replicas(group).filter(|(_, replica)| replica.epoch < newest.epoch && is_former(replica));
@@ -461,7 +468,8 @@ impl Listing {
     }
 }
 
-/// Ranks a group's orders. The host that carries out an order may find that the replica may lack acknowledged writes.
+/// Ranks a group's epoch orders. Within one epoch, an order that is not `is_whole` wins, because the host that carried
+/// it out may have found that the replica could lack acknowledged writes.
 fn precedence(order: &EpochOrder) -> (GroupEpoch, bool) {
     (order.epoch, order.has_replica() && !order.is_whole)
 }
@@ -487,7 +495,8 @@ fn identity(group: GroupId, log: &ReplicaLog) -> GroupIdentity {
     GroupIdentity::new(group, History::new(log.epoch, Fingerprint::from_bits(log.origin)))
 }
 
-/// Whether the log has the entry that created `child`, at one of these indexes. A child's origin covers its position.
+/// Whether the log has the entry that created `child`, at one of these indexes. The child's origin fingerprint includes
+/// that entry's term and index.
 fn has_created(group: GroupId, log: &ReplicaLog, child: GroupIdentity, indexes: RangeInclusive<u64>) -> bool {
     let (parent, indexes) = (identity(group, log), indexes.rev().map(Index));
     let position = |index| log.terms.iter().rfind(|(_, first)| *first <= index).map(|at| LogPos::new(at.0, index));
@@ -509,7 +518,8 @@ pub(super) struct Planner<'a> {
 impl Planner<'_> {
     /// Whether an order belongs to this recovery, or to an earlier attempt at it.
     pub(super) fn is_own(&self, order: &EpochOrder) -> bool {
-        // A repeat leaves out the hosts that have come back empty.
+        // Any named host in common suffices, because a repeated recovery no longer names the hosts that have come back
+        // with empty data directories.
         self.named.is_empty() || !order.lost.is_disjoint(self.named)
     }
 
@@ -558,7 +568,8 @@ impl Planner<'_> {
             _ => {}
         }
         let Some(choice) = survivors.choose_avoiding(is_deferred) else { return Step::Gone };
-        // Two origins of a later epoch both continue the recorded group.
+        // Check for an unrelated group with this ID only in the first epoch. In a later epoch, replicas with different
+        // origins both continue the recorded group.
         let first = recorded.filter(|recorded| recorded.epoch() == FIRST_EPOCH);
         let other = first.filter(|first| identity(group, choice.log).relation_to(*first) == Relation::Unrelated);
         if let Some(refusal) = other.and_then(|recorded| refuse_beside_twin(recorded, survivors)) {
@@ -576,7 +587,8 @@ impl Planner<'_> {
         if let Some(reason) = refusal.or_else(|| self.missing_split(group, choice.log)) {
             return Step::Refuse(reason);
         }
-        // The restore of an ancestor has not waited for a superseded epoch of this group.
+        // A restore of an ancestor ignores the superseded epochs of this group, so the ancestor may have taken this
+        // group's keys back.
         if !is_current
             && !self.listing.merges(group)
             && let Some(ancestor) = self.listing.ancestor_without_split(group)
@@ -623,8 +635,9 @@ impl Planner<'_> {
         })
     }
 
-    /// Whether a survivor would have heard if the group had begun a later epoch on the lost hosts. Without a whole
-    /// catalog, its replica must have followed the group.
+    /// Whether a survivor would have heard if the group had begun a later epoch on the lost hosts. If the catalog is
+    /// missing or may have lost writes, this requires that the survivor's replica has had a leader, and that the
+    /// survivors are not a minority.
     fn would_know_of_a_later_epoch(&self, group: GroupId, host: HostId) -> bool {
         let listing = self.listing;
         let has_catalog = listing.records().is_some() && !listing.is_catalog_behind;
@@ -669,7 +682,8 @@ impl Planner<'_> {
             None => (recreated(owner)?, false),
         };
         let has_split = has_split || listed(owner).any(|listed| listed.has_child(child));
-        // A repeat uses up no further epoch.
+        // Reuse the epoch of an existing displacement record, so that repeating the recovery does not use up another
+        // epoch.
         let displaced = listing.record(gone).filter(|it| it.is_displaced() && it.epoch > listing.epochs(gone).1);
         let unused = displaced.map_or_else(|| listing.next_epoch(gone).min(EPOCH_MAX), |record| record.epoch);
         (!has_split).then(|| EpochOrder::absorbed(gone, unused, GroupIdentity::new(owner, epoch)))

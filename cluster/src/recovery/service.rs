@@ -138,7 +138,8 @@ pub(super) struct PeekMerged {
     pub(super) groups: Vec<GroupId>,
 }
 
-/// A coordinator of release 0.1.4 asks every survivor for its unfinished offline restores. A host that serves has none.
+/// A request for a host's unfinished offline restores, which a recovery coordinator of release 0.1.4 sends to every
+/// survivor. The reply is always empty, since a serving host has none.
 #[derive(Serialize, Deserialize)]
 struct Minorities;
 
@@ -150,7 +151,8 @@ pub(crate) fn serve(node: &Arc<Node>) {
     node.host().calls.on_connect(move |host| weak.upgrade().into_iter().for_each(|node| notify(node, host)));
 }
 
-/// Repeats the notice, since the replies of a banned host are dropped like its other frames.
+/// Tells `host` of the bans and their date. The notice is sent repeatedly, because a banned host's acknowledgement is
+/// dropped like all its other frames.
 fn notify(node: Arc<Node>, host: HostId) {
     let mut stores = node.host().stores.recoveries.bans();
     // A new host has never met the lost hosts, and so knows none of their stores. The ban of an unknown store ends once
@@ -207,7 +209,8 @@ async fn responds(node: &Node, peer: HostId) -> Result<bool> {
     if matches!(rpc.call(peer, &Ping, PING_TIMEOUT).await, Ok(_) | Err(CallError::NoService)) {
         return Ok(true);
     }
-    // A connection that works only one way takes as long as the ping's timeout to count as a fault.
+    // Keep polling until the ping's deadline, because a connection that works in only one direction takes that long to
+    // be recognized as faulty.
     while !node.host().responds_despite_fault(peer) {
         if node.host().peer_level(peer).is_none() || rpc.now() >= until {
             return Ok(false);
@@ -253,7 +256,8 @@ async fn inspect(node: Arc<Node>, Inspect { groups }: Inspect, call: Context) ->
             {
                 break Some(state);
             }
-            // A replica whose state machine has failed stays loaded.
+            // A replica whose state machine has failed is closed but stays loaded, so stop it in order to read its
+            // stored state.
             if running.is_closed() {
                 stop_earlier(&node, vec![(group, GroupEpoch(u64::MAX))], call.deadline).await?;
             }
@@ -285,7 +289,7 @@ async fn accept(node: Arc<Node>, Accept { orders }: Accept, call: Context) -> Re
 async fn execute(node: Arc<Node>, Execute { orders }: Execute, call: Context) -> Result<Vec<(GroupId, String)>> {
     let (host, confirmed) = (Arc::clone(node.host()), orders.clone());
     on_pool(&node, move |_| host.stores.recoveries.confirm(&confirmed)).await?;
-    // Parents come before their children, whose snapshots they write.
+    // Start parents before their children, because a parent writes its children's snapshots.
     let parents = orders.iter().map(|order| (order.group, order.epoch));
     let groups: Vec<_> = parents.chain(orders.iter().flat_map(|order| order.children.clone())).collect();
     let is_joining = |group| node.host().hosted_replica(group).is_some_and(|own| own.membership.hosts.is_empty());
@@ -310,7 +314,7 @@ async fn execute(node: Arc<Node>, Execute { orders }: Execute, call: Context) ->
         failures.push((group, reason));
     }
     for (group, epoch) in groups {
-        // A leader's election makes the records of its epoch durable.
+        // Wait until the group has elected a leader, because the election makes the records of the new epoch durable.
         while let Some(replica) = node.host().group(group).filter(|r| r.epoch() == epoch && r.leader().is_none()) {
             if let Some(error) = replica.refusal() {
                 failures.push((group, error.to_string()));

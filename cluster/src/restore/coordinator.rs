@@ -50,13 +50,13 @@ struct Coordinator {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Effect {
     None,
-    /// Something may have changed, and a repeat goes on.
+    /// The restore may have changed something. Repeating the call continues the restore.
     Begun,
     /// The catalog may record a rollback, which its leader finishes.
     Rollback,
 }
 
-/// The cluster, while this restore has its turn.
+/// The catalog and its lock, while this restore excludes all other restores.
 struct Turn {
     catalog: Catalog,
     lock: CatalogLock,
@@ -133,12 +133,14 @@ impl Coordinator {
         }
         let lock = self.take_lock(&catalog).await?;
         if let Some(named) = options.groups.as_ref().filter(|_| options.is_rollback) {
-            // First, since the remedies of later refusals delete groups.
+            // Verify the exports before the other checks, because the errors of those checks advise the operator to
+            // delete groups.
             self.verify(|export| named.contains(&export.group)).await?;
         }
         let mut census = self.census(&catalog).await?;
         if lock.is_some() {
-            // The replicas of an interrupted restore must not appear during this one.
+            // Install or discard the exports that an interrupted restore has staged, so that they cannot become
+            // replicas during this restore.
             let install = || Install { awaited: Vec::new(), discards: true };
             self.ask_all(census.offers.keys().copied(), install).await?;
             census = self.census(&catalog).await?;
@@ -228,7 +230,8 @@ impl Coordinator {
         );
         match &work {
             _ if is_verified => {}
-            // The remedy for this error deletes the owner, whose keys this export must then bring back.
+            // This error advises deleting the group that owns the keys. Verify the export first, since only it could
+            // then bring those keys back.
             Err(OnlineRestoreError::KeysOwned { group, .. }) => self.verify(|export| export.group == *group).await?,
             Err(_) => {}
             Ok(work) => {
@@ -247,7 +250,7 @@ impl Coordinator {
             let text = format!("one rollback replaces at most {ROLLBACK_GROUPS_MAX} groups; name fewer");
             return Err(ClusterError::Invalid(text).into());
         }
-        // Last, since their remedies give up data.
+        // Report these errors after all others, because the remedies that they advise lose data.
         match (work.replaced.unknown, work.replaced.at_risk) {
             _ if self.options.overwrites_storage => Ok(work),
             (Some(group), _) => Err(OnlineRestoreError::KeysUnknown(group)),
@@ -274,7 +277,7 @@ impl Coordinator {
             self.stage(&Vec::from_iter(&work.plans), 0, total).await?;
             kept = self.roll_back(&turn, work).await?;
             groups = self.install(&turn, &work.plans).await.map_err(|error| self.after_rollback(error))?;
-            // The old replicas on other hosts are only strays now.
+            // Ignore a failure to delete the old replicas on other hosts, since they are now only stray replicas.
             let _ = self.clear(work.replaced.leftovers.iter().copied()).await;
         }
         while groups.len() < total {
@@ -305,7 +308,8 @@ impl Coordinator {
             catalog.propose::<()>(&Command::Mirror(records), REQUEST_TIMEOUT).await?;
         }
         let records = catalog.contents(REQUEST_TIMEOUT).await?.groups;
-        // The ID of a merged group is taken without a record.
+        // A missing record is no conflict: the catalog keeps the ID of a merged group in use without having a record
+        // for it.
         groups
             .into_iter()
             .find(|group| records.get(group).is_some_and(|record| *record != reserved))
@@ -359,7 +363,8 @@ impl Coordinator {
     /// Replaces the groups by their staged exports. The groups may have served, split and moved since the plan was
     /// made, so the restore plans again.
     async fn roll_back(&self, turn: &Turn, work: &mut Work) -> Result<BTreeMap<GroupId, KeptState>> {
-        // Each plan reads the backup, but those reads do not count as progress here.
+        // Fix the deadline before the loop. Each new plan reads the backup, which would otherwise extend the deadline
+        // forever.
         let deadline = self.deadline();
         let rollback = loop {
             let census = self.census(&turn.catalog).await?;
@@ -402,7 +407,8 @@ impl Coordinator {
         outcome.map(|()| kept)
     }
 
-    /// Waiting does not help a replica that has failed, so that error names the way back instead.
+    /// Rewrites the error of a replica that failed after the rollback. Waiting would not help, so the error says where
+    /// the old state is kept instead.
     fn after_rollback(&self, error: OnlineRestoreError) -> OnlineRestoreError {
         let OnlineRestoreError::Cluster(ClusterError::Failed { host, reason }) = error else { return error };
         *self.effect.lock() = Effect::None;
@@ -429,7 +435,7 @@ impl Coordinator {
         let hosts =
             BTreeSet::from_iter(plans.iter().flat_map(Planned::hosts).filter(|it| turn.stores.contains_key(it)));
         let running = self.ask_all(hosts, || Install { awaited: awaited.clone(), discards: false }).await?;
-        // The groups of a rollback existed, so no other host must forget their deletion.
+        // A rollback ignores a failed `Revive`: its groups still existed, so no host has a deletion to forget.
         if !self.options.is_rollback {
             revived?;
         }
@@ -466,7 +472,8 @@ impl Coordinator {
             Census::of_hosts(&self.node, turn.stores.keys().copied().collect(), Some(&groups)).await?.complete()?;
         check_stores(turn, &census)?;
         let advanced = expected.into_iter().find(|(group, epoch)| census.last_epoch(*group) > *epoch);
-        // The hosts answer at different moments, so a moving group can seem gone.
+        // Check again for replicas of the groups. The hosts answer a census at different times, so the first census may
+        // have missed a group that was moving between hosts.
         let has_appeared = |plan: &&&Planned| !census.hosts_with_state(plan.life.group).is_subset(&plan.earlier_hosts);
         let appeared = || plans.iter().find(has_appeared).map(|plan| plan.life.group);
         advanced.map(|(group, _)| group).or_else(appeared).map_or(Ok(()), |group| Err(overtaken(group)))

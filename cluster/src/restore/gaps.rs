@@ -82,7 +82,8 @@ impl Owners {
 
     /// Returns the owners as they would be after the deletion of these groups.
     pub(super) fn without(mut self, deleted: &[GroupId]) -> Self {
-        // A key space that is left without ranges is still one gap.
+        // Mark the ranges as retired instead of removing them, so that a key space that loses all its ranges is still
+        // reported as a gap.
         for replaced in deleted {
             self.ranges.entry(*replaced).and_modify(|keys| keys.state = RangeState::Retired);
         }

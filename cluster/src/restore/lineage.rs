@@ -1,8 +1,8 @@
-//! Decides by lineage whether a restored group would share keys with another, unless it has a descriptor. Makes no
-//! calls.
+//! Uses the groups' lineages to decide whether a restored group without a range descriptor would share keys with
+//! another group. Makes no calls to other hosts.
 //!
 //! An *owner* is a group that exists, or is about to be restored. Two owners have no key in common if
-//! - one descends from the other, and the ancestor's state has the split towards it; or
+//! - one descends from the other, and the ancestor's state includes the split that leads to the descendant; or
 //! - they descend from different children of one group, and one epoch of that group has made both splits. Their own
 //!   states [decide that](crate::ownership::forks). Records and backups decide only where a state is lost, or lacks the
 //!   prior splits.
@@ -145,7 +145,7 @@ impl<'a> Family<'a> {
     /// Looks for absent groups that are younger than the backup, and for which no source says whether they had a
     /// parent.
     fn find_untraced(&self) -> BTreeMap<Option<&'a str>, GroupId> {
-        // A record without hosts only records a deletion.
+        // A catalog record without hosts only notes a deletion, so it does not show that the group had no parent.
         let is_root = |group| self.census.record(group).is_some_and(|record| !record.hosts.is_empty());
         let has_sources = self.restored.keys().all(|group| self.source_of(*group).is_some());
         let is_backed_up = |group| has_sources && self.sources.iter().all(|source| source.backed_up.contains(&group));
@@ -164,7 +164,7 @@ impl<'a> Family<'a> {
         owners.map(|(_, owner)| (self.census.factory(owner), owner)).collect()
     }
 
-    /// Finds the parents. A later source overrides an earlier source.
+    /// Collects each group's parent from all sources of lineage. A source that is read later overrides an earlier one.
     fn link(&mut self, groups: &BTreeSet<GroupId>) {
         let (census, mut known) = (self.census, Vec::new());
         for &group in groups {
@@ -294,7 +294,8 @@ impl<'a> Family<'a> {
             // Imports can make the ancestors form a cycle.
             let line = std::iter::successors(Some(gone), parent).take(self.parents.len());
             let splits = line.filter_map(|child| Some((child, parent(&child)?)));
-            // A restore may have brought a descendant of another timeline's child.
+            // A restore may have imported a group that descends from a child of another timeline, so check each split
+            // between the gone group and its owner.
             let below = splits.clone().take_while(|(_, above)| !is_owner(*above));
             if let Some((child, owner)) = splits.clone().find(|(_, above)| is_owner(*above))
                 && self.restored.get(&owner).is_some_and(|links| {

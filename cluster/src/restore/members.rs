@@ -93,7 +93,8 @@ impl<'a> Placer<'a> {
         if chosen.is_empty() { Err(OnlineRestoreError::NoHost(group)) } else { Ok(chosen) }
     }
 
-    /// Only an operator deletes a quarantined replica.
+    /// Whether `host` can get a replica of `group`. A host with a quarantined replica of the group cannot, since only
+    /// an operator deletes such a replica.
     fn takes(&self, host: HostId, group: GroupId) -> bool {
         let recorded = self.census.catalog.as_ref().and_then(|catalog| catalog.summary.hosts.get(&host));
         self.allowed.is_none_or(|allowed| allowed.contains(&host))

@@ -11,8 +11,8 @@
 //!
 //! Invariants:
 //! - Nothing changes until every check has passed and every export is verified.
-//! - A new epoch is recorded before it serves. Checking and recording it happen in one `turn`, which excludes other
-//!   restores.
+//! - A new epoch is recorded before it serves. Checking and recording it happen under the catalog's lock (see `turn`),
+//!   which excludes other restores.
 //! - An epoch has one export: its origin names that export and the calling host, and an attempt that finds no replica
 //!   takes a new epoch.
 //! - No replica is deleted that may have a write which the cluster still wants.

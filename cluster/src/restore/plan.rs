@@ -144,7 +144,7 @@ impl Planner<'_> {
         census.groups().into_iter().filter(|it| is_named(*it) || has_keys(*it)).collect()
     }
 
-    /// Fails unless the lineages show that the `named` exports have all keys of `group`, and of the children that
+    /// Fails unless the lineages show that the `named` exports contain all keys of `group`, and of the children that
     /// `group` has split off since the backup. `group` is one of the named groups. For a range, descriptors decide
     /// instead.
     pub(super) fn check_lineage(&self, group: GroupId, named: &BTreeMap<GroupId, Links>) -> Result<()> {
@@ -174,7 +174,7 @@ impl Planner<'_> {
     fn has_split(&self, group: GroupId, exported: &Links, child: GroupId) -> bool {
         let census = self.census;
         let (index, nonce) = (exported.children[&child], exported.nonces.get(&child).copied().unwrap_or(0));
-        // A child shows the split too, while its parent replays its log or is gone.
+        // The child's own lineage also proves the split, which matters while the parent replays its log or is gone.
         let is_child =
             |own: &Links| own.parent.is_some_and(|(parent, _)| parent == group) && nonces_agree(own.nonce, nonce);
         if census.lineages(group).any(|own| own.has_split(child, index, nonce)) || census.lineages(child).any(is_child)
@@ -370,7 +370,8 @@ impl Planner<'_> {
             let space = header.links.keys.as_ref()?.space.as_str();
             let offered = self.census.offers.values().flat_map(|offer| &offer.setup.machines);
             let mut offered = offered.filter(|name| KeySpace::name_in(name) == Some(space));
-            // An export does not name its machine, so the hosts must agree on the machine.
+            // An export does not name its state machine, so choose a factory only if the hosts offer exactly one for
+            // the key space.
             offered.next().filter(|first| offered.all(|name| name == *first)).cloned()
         };
         known.map(str::to_owned).or_else(of_range)

@@ -1,7 +1,7 @@
 //! Reads a backup on a host's snapshot pool, which the host's replicas need too.
 //!
-//! Invariant: a bucket that does not answer holds only a part of the pool, and no part of the pool once its restores
-//! have ended.
+//! Invariant: a bucket that does not answer blocks only some of the pool's threads, and none once the restores from
+//! that bucket have ended.
 
 use super::OnlineRestoreError;
 use super::patience::Patience;

@@ -1,7 +1,7 @@
 //! A host's part in a rollback: it stops its old replicas for good, and keeps a copy of their state.
 //!
-//! Invariant: the copy is durable before the host replies, unless an operator does without the copy. The copy has every
-//! write that this host has acknowledged, in its export or else in its log.
+//! Invariant: the copy is durable before the host replies, unless an operator has chosen to continue without a copy.
+//! The copy has every write that this host has acknowledged, in its export or else in its log.
 
 use super::report::KeptState;
 use super::turn::GroupTurn;
@@ -51,7 +51,7 @@ pub(super) struct Retired {
     /// Set if the host's replica was left alone, because the replica does not run and no export has its state up to
     /// this index.
     pub(super) spared_at: Option<Index>,
-    /// A recovery has chosen the rollback's epoch, or a later epoch.
+    /// Whether a recovery has already chosen the rollback's epoch, or a later epoch, for the group.
     pub(super) is_overtaken: bool,
     /// The hosts of the members that the replica knew.
     pub(super) members: BTreeSet<HostId>,
@@ -114,7 +114,7 @@ async fn retire(node: &Arc<Node>, group: GroupId, epoch: GroupEpoch, request: &R
         let deadline = node.rpc().after(REQUEST_TIMEOUT);
         retired.is_overtaken =
             accept(node, vec![EpochOrder::ending(group, epoch)], deadline).await?.iter().any(is_rival);
-        // An order spares a replica that is joining.
+        // The epoch order does not stop a replica that is still joining, so stop the earlier replicas explicitly.
         stop_earlier(node, vec![(group, epoch)], deadline).await?;
         retired.was_running = running.inspect(|own| own.emit(|| ReplicaEvent::Superseded { by: epoch })).is_some();
         let members = move |starter: &Starter| Ok(starter.stopped_state(group).map(|stopped| stopped.member_hosts()));
@@ -159,7 +159,8 @@ async fn guard_reserve(node: &Node, own: &GroupShared) -> ClusterError {
     ClusterError::Closed
 }
 
-/// Exports a running replica, which takes no more requests. A failure counts only if the state is nowhere else.
+/// Makes a running replica refuse new requests, and exports it. A failed export is an error only for a running on-disk
+/// state machine, whose state has no other copy.
 async fn export(node: &Node, own: &Arc<GroupShared>, dir: &Path) -> Result<()> {
     own.begin_ending();
     let drained_by = node.rpc().after(DRAIN_TIMEOUT);

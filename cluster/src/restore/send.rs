@@ -14,7 +14,7 @@ use std::io;
 
 type Result<T> = std::result::Result<T, OnlineRestoreError>;
 
-/// The bytes per request. Appends share the lane, and wait behind them.
+/// The bytes per request. Raft appends use the same transport lane, so a larger request would delay them.
 const PART_BYTES: usize = 256 << 10;
 /// The bytes of an export that are read at once, and are then in flight to each host.
 const WINDOW_BYTES: u64 = 2 << 20;

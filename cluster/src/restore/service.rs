@@ -90,7 +90,8 @@ async fn revive(node: Arc<Node>, Revive(lives): Revive, _: Context) -> Result<()
     let flushed = node.placement().on_pool(move |placement, _| {
         let Some(file) = placement.host().factories.catalog() else { return Ok(Ok(())) };
         for (group, epoch) in lives {
-            // Without a catalog, only this record reaches the hosts that have missed the deletion.
+            // In a cluster without a catalog, keep a deletion record that still lists hosts: nothing else tells those
+            // hosts of the deletion.
             let deleted = file.deleted(group).filter(|deleted| has_catalog || deleted.hosts.is_empty());
             if deleted.is_some_and(|deleted| History(deleted.history).epoch() < epoch) {
                 file.forget_deletion(group);

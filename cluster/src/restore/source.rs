@@ -20,7 +20,8 @@ pub struct SourceBackup {
     pub(crate) elsewhere: BTreeSet<GroupId>,
 }
 
-/// The number in a manifest that counts from the ID of its timeline.
+/// The number in a manifest that shows which timeline the backup is from, because it starts counting at that timeline's
+/// ID.
 #[derive(Clone, Copy, Debug)]
 enum TimelineMark {
     /// The operation counter of a cluster's backup.

@@ -32,7 +32,7 @@ pub(super) async fn serve(node: Arc<Node>, request: CheckSpace, _: Context) -> R
             node.sizes.of(group).filter(|_| factory.is_some_and(|name| name.starts_with(RANGE_FACTORY_PREFIX)));
         Some(reported.unwrap_or(exported).max(own.published.snapshot_bytes()))
     };
-    // A staged export is copied into a snapshot.
+    // Count the staged bytes twice, because installing a staged export copies it into a snapshot.
     let needed =
         request.kept.iter().filter_map(copy_bytes).fold(request.staged_bytes.saturating_mul(2), u64::saturating_add);
     let available = host.budgets.disk_free_bytes().map(|free| free.saturating_sub(host.config.disk_reserve_bytes));

@@ -1,6 +1,7 @@
 //! Decides by descriptor whether a restored range would share keys with another. Makes no calls.
 //!
-//! A merge moves keys where no split has put them, so lineage says nothing about groups that describe their keys.
+//! A merge moves keys between groups regardless of their splits. So lineage cannot show who owns a key among groups
+//! that have range descriptors.
 
 use super::OnlineRestoreError;
 use crate::backup::{BackupGroup, BackupManifest};
@@ -28,9 +29,9 @@ pub(super) struct Spans {
 }
 
 impl Spans {
-    /// A range from a `backup` may overlap existing ranges, if the restored range checks its keys. That range yields
-    /// all its keys from the first shared key on, so all those keys must have owners. The owners' rows must be newer
-    /// than the restored rows.
+    /// A range from a `backup` may overlap existing ranges, if the restored range checks its keys. The restored range
+    /// gives up its span from the first shared key onward, so existing ranges must own all of that part. The owners'
+    /// rows must be newer than the restored rows.
     pub(super) fn new(census: &Census, restored: &BTreeMap<GroupId, Links>, backup: &BackupManifest) -> Self {
         let mut spans = Self::default();
         let mut all = Vec::from_iter(restored.iter().filter_map(|(group, links)| Some((*group, links.keys.as_ref()?))));
@@ -86,7 +87,7 @@ impl Spans {
         restored: &BTreeMap<GroupId, Links>,
         existing: &[(GroupId, &RangeDescriptor)],
     ) {
-        // The rows of such a range may have passed to any range before it.
+        // If a range has been merged away, its rows may now be in any range with lower keys.
         let may_be_merged = |group| {
             let is_retired = census.descriptor(group).is_some_and(|keys| keys.state == RangeState::Retired);
             is_retired || census.record(group).is_some_and(GroupRecord::is_deleted)
@@ -154,7 +155,8 @@ fn has_gone_back(
     let existed = |group: GroupId, split: Split| {
         let was_allocated = backup.cluster.as_ref().is_some_and(|cluster| group < cluster.next_id);
         match split.and_then(|(parent, index)| Some((export(parent)?, index))) {
-            // A later epoch repeats the indexes of an earlier epoch.
+            // A later epoch reuses the log indexes of an earlier epoch, so the indexes alone decide only in the
+            // parent's first epoch.
             Some((parent, index)) => index <= parent.index || (parent.epoch > FIRST_EPOCH && was_allocated),
             None => was_allocated,
         }

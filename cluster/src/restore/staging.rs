@@ -62,8 +62,8 @@ impl Method for Seal {
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Install {
     pub(super) awaited: Vec<(GroupId, u64)>,
-    /// Whether to remove the staged exports whose epochs the catalog does not record. Only the restore that has its
-    /// turn may ask for that.
+    /// Whether to remove the staged exports whose epochs the catalog does not record. Only the restore that currently
+    /// excludes all other restores may ask for that.
     pub(super) discards: bool,
 }
 
@@ -171,7 +171,7 @@ impl Area {
 /// Finishes what an interrupted restore has left on this host, unless a restore is running.
 pub(crate) async fn tidy(catalog: &Catalog) -> Result<()> {
     let activity = catalog.node.extension_state::<Activity>();
-    // The lock is held during writes, and the poller must not wait for the disk.
+    // Use `try_lock`: the lock is held during disk writes, and the poller thread must not wait for the disk.
     let unsettled = activity.0.try_lock().map(|counts| (counts.writes, counts.empty_at != Some(counts.writes)));
     let Some((writes, true)) = unsettled else { return Ok(()) };
     if is_restoring(&catalog.summary(REQUEST_TIMEOUT).await?) {
@@ -234,7 +234,8 @@ async fn install(catalog: &Catalog, dir: PathBuf) -> Result<()> {
         return Ok(());
     }
     let claim = claim_without_earlier_replica(node, group, history.epoch()).await?;
-    // A replica that has joined the new epoch instead may have voted in it, so it stays.
+    // If this host already has a replica, it joined the new epoch without the export and may have voted there, so keep
+    // it.
     if node.host().hosted_replica(group).is_none() {
         let (source, index) = (dir.clone(), import.meta.pos.index);
         let stored = on_pool(node, move |starter| starter.store_import(&import, &source).map_err(io::Error::other));

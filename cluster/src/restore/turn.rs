@@ -1,7 +1,8 @@
 //! Lets one restore run at a time, and never during a cluster backup.
 //!
-//! A restore holds the catalog's lock as an operation. Operations share the lock, so each restore yields to those that
-//! precede it in the lock's queue. A rollback excludes the other operations too, since a merge would move its keys.
+//! A restore holds the catalog's lock as an operation. Operations share the lock, so a restore itself checks that no
+//! other restore precedes it in the lock's queue. A rollback excludes the other operations too, since a merge would
+//! move its keys.
 
 use super::{OnlineRestoreError, REQUEST_TIMEOUT, RETRY_PAUSE};
 use crate::catalog::{Catalog, CatalogLock, LockInfo, LockKind, Summary};
@@ -19,7 +20,8 @@ pub(crate) async fn take(node: &Node, catalog: &Catalog, kind: LockKind) -> Resu
     Ok(lock)
 }
 
-/// Fails once a restore that precedes `own` renews its lock. Waits for a restore that has died, until its lock expires.
+/// Fails if a restore that precedes `own` in the lock's queue renews its lock, which shows that it still runs. If that
+/// restore has died, waits until its lock expires.
 pub(crate) async fn yield_to_others(
     node: &Node,
     catalog: &Catalog,

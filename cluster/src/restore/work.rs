@@ -69,7 +69,7 @@ impl Replaced {
             let exports = &planner.manifest.groups;
             let export =
                 exports.binary_search_by_key(group, |export| export.group).ok().filter(|_| named.contains(group));
-            // Only ranges are replaced without being named.
+            // A replaced group that was not named must be a range, so it counts as on-disk.
             export
                 .is_none_or(|at| dir.open(&exports[at]).is_ok_and(|reader| reader.header().kind == MachineKind::OnDisk))
         };
@@ -249,7 +249,7 @@ struct Selection {
     deleted: Vec<GroupId>,
 }
 
-/// Selects the `wanted` groups. A deleted group returns only by its ID.
+/// Selects the `wanted` groups. A deleted group is restored only if the caller names its ID.
 fn select(dir: &BackupDir, planner: &Planner<'_>, wanted: &Wanted) -> Result<Selection> {
     let selected = planner.select(wanted.named())?;
     let headers = dir.read_all(&selected, |_| 0, |one| read_header(dir, &one.export))?;

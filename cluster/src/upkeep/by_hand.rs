@@ -1,7 +1,7 @@
-//! Asks the catalog before a host begins a group by hand.
+//! Obtains the catalog's permission (a seat) before a host starts an initial member of a group by hand.
 //!
-//! Invariant: a replica begins only after the catalog has committed its group's record, and its store's seat. A replica
-//! that joins needs no catalog, so its store takes the seat afterwards.
+//! Invariant: a replica begins only after the catalog has committed the group's record, and has given the member's seat
+//! to this host's store. A replica that joins needs no catalog, so its store takes the seat afterwards.
 
 use crate::catalog::seats::SeatRefusal;
 use crate::catalog::state::Query;
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The groups per entry of the catalog, which every host limits to no less than 256 KiB.
+/// The most groups in one log entry of the catalog. Every host allows entries of at least 256 KiB.
 const BATCH_GROUPS: usize = 2048;
 /// How long the catalog may take for one entry. Its hosts may have just started.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -84,7 +84,7 @@ impl Node {
             ClusterError::NoCatalog | ClusterError::Unreachable(_) => ClusterError::NotFinalized,
             error => error,
         })?;
-        // The answer tells a new store the cluster's level.
+        // Read from the catalog first, because the reply tells a new host the cluster's finalized feature level.
         catalog.group(GroupId::ZERO, BATCH_TIMEOUT).await?;
         if self.host().finalized_level() < SEATS_LEVEL {
             return Err(ClusterError::NotFinalized);
@@ -101,8 +101,8 @@ impl Node {
 }
 
 impl Catalog {
-    /// Takes this host's free seats in groups of which it has a replica, so that no later store begins that member
-    /// again.
+    /// Takes this host's unclaimed seats in the groups of which it has a replica. Otherwise the host could later start
+    /// the same member afresh on a new data directory.
     pub(super) async fn take_free_seats(&self, groups: &[GroupId]) -> Result<(), ClusterError> {
         let (host, id) = (self.node.host(), self.node.rpc().id());
         if host.finalized_level() < SEATS_LEVEL {
@@ -115,7 +115,8 @@ impl Catalog {
                 if free.is_empty() {
                     break;
                 }
-                // A refusal means that one of the seats is no longer free, and leaves the others free.
+                // Ignore a refusal. It means that one seat is no longer free and that no seat was taken, so the next
+                // iteration asks for those that are still free.
                 let command = Command::TakeSeats((id, host.incarnations.store()), free);
                 self.propose::<Option<(GroupId, SeatRefusal)>>(&command, 2 * REQUEST_TIMEOUT).await?;
             }

@@ -111,8 +111,8 @@ impl Origin {
         for batch in records.chunks(BATCH_RECORDS) {
             catalog.propose::<()>(&Command::Mirror(batch.to_vec()), REQUEST_TIMEOUT).await?;
         }
-        // Skip the IDs that the old cluster has allocated since the backup, and the IDs that follow the old cluster's
-        // marks.
+        // Move the ID counter far ahead, past any IDs that the old cluster may have allocated since the backup,
+        // including those after its own jumps (see `ids`).
         let last = seed.groups.iter().map(|(group, _)| *group).filter(|group| group.0 < SEQUENTIAL_IDS_MAX).max();
         let next = seed.manifest.as_ref().map(|manifest| manifest.next_id).or(last).unwrap_or_default();
         let next = super::ids::next_start(next, catalog.node.token()).unwrap_or(next);

@@ -24,7 +24,7 @@ const JUMP_IDS: Range<u64> = 1 << 32..1 << 37;
 /// The number of IDs that may follow a mark. If two marks were drawn from one counter, their windows overlap with a
 /// chance of 1 in 16,000.
 const WINDOW_IDS: u64 = 1 << 22;
-/// The origin of a mark, which tells it from a group that was deleted.
+/// The origin fingerprint in a mark's record, which distinguishes the mark from a group that was really deleted.
 const MARK_ORIGIN: u64 = 1;
 
 impl Catalog {

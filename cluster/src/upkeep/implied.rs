@@ -27,7 +27,7 @@ pub enum FoundingScope {
 pub(crate) struct ImpliedFounding {
     /// Without a scope, the host founds a cluster only on request.
     scope: OnceLock<FoundingScope>,
-    /// Many groups may begin at once, and one attempt serves them all.
+    /// Set while a founding attempt runs. Many groups may start at once, and they all share that one attempt.
     is_attempting: AtomicBool,
 }
 

@@ -129,7 +129,8 @@ pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitRep
     if options.origin.is_new() && options.rebuild {
         return Err(ClusterError::Invalid("a new cluster has no catalog to rebuild".to_owned()));
     } else if node.host().awaits_cluster() && !options.origin.is_new() {
-        // The first step's error would advise giving up the silent hosts, but their silence is no reason to do so.
+        // Look for an existing cluster first. Otherwise the first step of the initialization would fail with advice to
+        // give up the silent hosts, although their silence does not justify that.
         match node.find_catalog(options.timeout).await {
             Ok(_) | Err(ClusterError::NoCatalog) => {}
             Err(ClusterError::NotFounded) if super::founding::any_has_replicas(&node).await => {}
@@ -195,7 +196,8 @@ impl Init {
         let hosts = self.describe().await?;
         let established = latest_established(&hosts)?;
         self.check_origin(&hosts).await?;
-        // A new cluster of one host shares no group, so nothing else finalizes its level. An upgraded cluster refuses.
+        // Finalize the feature level here, because nothing else does so in a new cluster of one host, which shares no
+        // group with a peer. An upgraded cluster refuses this, and the refusal is ignored.
         let _ = self.node.placement().on_pool(|placement, _| Ok(placement.host().require_level(FEATURE_LEVEL))).await?;
         let (record, created) = match self.usable(established).await? {
             Some(record) => (record, false),
@@ -204,7 +206,8 @@ impl Init {
         let catalog = Catalog::new(&self.node, record);
         let reports = FanOut::new(hosts.keys().copied(), |host| catalog.await_report(host, self.remaining()));
         reports.all().await.into_values().collect::<Result<()>>()?;
-        // A first catalog lacks nothing, even if rival proposals have raised its generation.
+        // Only a rebuilt catalog can lack groups. A cluster's first catalog cannot, even if competing proposals have
+        // raised its generation above 1.
         if record.generation > 1 && self.options.rebuild {
             crate::recovery::record_absent_relatives(&catalog, hosts.keys().copied().collect(), self.remaining())
                 .await?;

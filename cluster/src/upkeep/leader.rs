@@ -1,7 +1,8 @@
-//! The duties of the catalog's leader: it finishes the intents that their callers have left, and expires locks.
+//! The duties of the catalog's leader: it finishes the recorded creations, splits and deletions (intents) that their
+//! callers have abandoned, and expires locks.
 //!
 //! The leader cannot tell a dead caller from a slow caller, and need not: every operation may run twice. A new leader
-//! starts all delays again.
+//! restarts the timers of all intents and locks.
 
 use crate::Node;
 use crate::catalog::state::{Command, Intent, Unfinished};
@@ -25,7 +26,7 @@ struct Duties {
     intents: BTreeMap<(GroupId, Index), (Time, Duration)>,
     /// When each renewal of a lock expires.
     locks: BTreeMap<(u64, Index), Time>,
-    /// Each running attempt holds a clone.
+    /// Each running takeover attempt holds a clone of this `Arc`, so its reference count tells how many are running.
     attempts: Arc<()>,
     /// Like `attempts`, for a rollback. Only one attempt at a rollback runs at a time.
     rollbacks: Arc<()>,
@@ -55,7 +56,7 @@ impl Duties {
         if rollback.is_some() && Arc::strong_count(&self.rollbacks) == 1 {
             catalog.node.spawn(finish_rollback(catalog.clone(), Arc::clone(&self.rollbacks)));
         }
-        // A recorded rollback keeps its lock.
+        // The lock of a rollback that the catalog has recorded never expires.
         for lock in summary.locks.into_iter().filter(|lock| rollback.as_ref().is_none_or(|it| it.token != lock.token)) {
             let key = (lock.token, lock.renewed);
             if *self

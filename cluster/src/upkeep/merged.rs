@@ -1,8 +1,8 @@
 //! Keeps what a host remembers of merged groups from growing: their IDs replace their records and tombstones.
 //!
-//! Invariant: a host drops a record only once the catalog keeps the group as merged. A host that has missed the
-//! deletion learns of it from the catalog. So the hosts in turn give the merged groups' IDs to a catalog that may have
-//! lost them.
+//! Invariant: a host drops its record of a merged group's deletion only once the catalog lists that group as merged. A
+//! host that missed the deletion can then learn of it only from the catalog. So hosts also report the IDs of merged
+//! groups back to the catalog, which may have lost them.
 
 use crate::catalog::state::{Command, Query};
 use crate::catalog::{Catalog, REQUEST_TIMEOUT, Result};

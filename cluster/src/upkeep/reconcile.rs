@@ -1,7 +1,8 @@
 //! Compares a host's replicas with the catalog. Reports the replicas that the catalog lacks, and handles the obsolete
 //! replicas.
 //!
-//! A host sends only what has changed locally, and everything after a deletion or a new epoch anywhere.
+//! Normally a host reports only the replicas that have changed locally. It reports all its replicas again after the
+//! catalog has recorded a deletion or a new epoch of any group.
 //!
 //! Invariant: without an operator, data is deleted only if a factory manages it, and its epoch and origin match a
 //! recorded deletion or its group's leader confirms its removal. The exception is a catalog that has been replaced.
@@ -64,7 +65,7 @@ pub struct StrayReport {
 
 pub(crate) type Strays = BTreeMap<GroupId, StrayReplica>;
 
-/// Has a host register and make a full pass.
+/// Has a host compare all its replicas with the catalog, and register itself there.
 #[derive(Serialize, Deserialize)]
 struct Reconcile {
     record: ClusterRecord,
@@ -122,7 +123,8 @@ async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
 }
 
 impl Catalog {
-    /// Has the hosts that have joined since their last round report now. A host that does not answer stays unknown.
+    /// Has each host that the catalog does not list yet report its replicas now. A host that does not answer stays
+    /// unlisted.
     pub(crate) async fn take_in_new_hosts(&self, timeout: Duration) -> Result<()> {
         self.node.check_one_cluster(timeout).await?;
         let known = self.summary(timeout).await?.hosts;
@@ -207,7 +209,8 @@ pub(super) async fn run(node: Arc<Node>) {
     }
 }
 
-/// What changes when a replica has news for the catalog.
+/// A replica's epoch and origin, and its last membership change. The replica is reported to the catalog again whenever
+/// this value changes.
 type Version = (u64, Index);
 
 #[derive(Default)]
@@ -397,7 +400,7 @@ async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Resu
         return Ok(comparisons);
     }
     catalog.propose::<()>(&Command::MirrorLines(new), 2 * REQUEST_TIMEOUT).await?;
-    // Another host may have come first.
+    // Compare again, because another host's report of the same groups may have been committed first.
     catalog.read(&query, 2 * REQUEST_TIMEOUT).await
 }
 
@@ -420,7 +423,7 @@ async fn end_lives(catalog: &Catalog, groups: Vec<GroupId>) -> Result<()> {
         return Ok(());
     }
     let host = Arc::clone(node.host());
-    // The superseded replicas must stop even if the disk is full.
+    // Only warn if the orders cannot be stored, because the superseded replicas must be stopped even on a full disk.
     if let Err(error) = node.on_pool(move || host.stores.recoveries.accept(orders)).await? {
         tracing::warn!(%error, "cannot record that replicas have been superseded");
     }

@@ -57,7 +57,8 @@ impl Catalog {
         }
         let former = known.filter(|known| known.state != HostState::Retired).map(|known| known.store);
         if former.is_some_and(|former| ![StoreId::ZERO, STORE_NOT_KNOWN, store].contains(&former)) {
-            // This step comes first, because the catalog forgets the former store.
+            // Write the marker file before registering, because registering overwrites the catalog's record of the
+            // former store.
             let file = self.node.local().dir.clone();
             if let Err(error) = self.node.on_pool(move || file.write(REBUILT_FILE, &[])).await? {
                 tracing::warn!(%error, "cannot record that this host has come back on another data directory");

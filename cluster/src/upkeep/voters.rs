@@ -31,7 +31,8 @@ impl Catalog {
                     if let (Action::Remove { from, .. }, Reason::Abort) = (step.action, step.reason) {
                         targets.note_abort(from, self.id(), group, time);
                     }
-                    // A move outlasts its call, and only surveys can tell whether it makes progress.
+                    // Bound the wait: a replica's move continues after this call times out, and only a new survey shows
+                    // whether it is making progress.
                     let wait = rpc.until(deadline).min(rpc.timing().progress_timeout);
                     match begin_step(self.node.placement(), &step, basis_of(group), wait).await {
                         Err(PlacementError::Timeout(_)) if rpc.until(deadline) > RETRY_PAUSE => {}

@@ -24,7 +24,7 @@ pub(super) struct Checksums {
     stores: Stores,
     probe: Key,
     whole: Support,
-    /// Found before the first multipart upload.
+    /// The store's checksum support for multipart uploads, which is probed before the first such upload.
     parts: OnceCell<Support>,
 }
 
@@ -41,8 +41,8 @@ impl Checksums {
         let whole = match put(&stores.checked, &probe).await {
             Ok(()) => judge(put(&stores.damaging, &probe).await),
             Err(failure) if may_be_of_checksum(&failure) => {
-                // The checksum may not have caused the first refusal. A missing checksum may then cause a second
-                // refusal.
+                // If the upload without a checksum is refused too, the missing checksum may be the cause, and the first
+                // refusal had another cause. So the first error is returned in that case.
                 put(&stores.plain, &probe)
                     .await
                     .map_err(|second| if may_be_of_checksum(&second) { failure } else { second })?;
@@ -106,7 +106,7 @@ impl Checksums {
     }
 }
 
-/// The store's own `Debug` output would show its access key.
+/// Not derived, because the `Debug` output of `AmazonS3` would show the access key.
 impl fmt::Debug for Checksums {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Checksums").field("whole", &self.whole).field("parts", &self.parts).finish_non_exhaustive()
@@ -127,7 +127,8 @@ fn judge(outcome: Result<(), Failure>) -> Support {
     if code.is_some_and(|code| MISMATCH_CODES.contains(&&*code)) { Support::Verifies } else { Support::Accepts }
 }
 
-/// Stores have no common error code for a header that they do not know.
+/// Whether the store may have refused the request because of its checksum header. Only the HTTP status is tested, since
+/// stores have no common error code for an unknown header.
 fn may_be_of_checksum(failure: &Failure) -> bool {
     matches!(failure.refusal.status, Some(400 | 501))
 }

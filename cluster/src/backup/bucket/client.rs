@@ -77,7 +77,8 @@ impl Client {
         })
     }
 
-    /// Gives a request a short time, even after a failure, and returns whether it has succeeded.
+    /// Runs a cleanup request with a short timeout, even if the client has already failed. Returns whether the request
+    /// succeeded.
     pub(super) fn clean_up<F: Future<Output = bool> + Send + 'static>(
         &self,
         request: impl FnOnce(AmazonS3) -> F,
@@ -97,7 +98,7 @@ impl Client {
     }
 }
 
-/// The store's own `Debug` output would show its access key.
+/// Not derived, because the `Debug` output of `AmazonS3` would show the access key.
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client").field("failure", &self.failure).finish_non_exhaustive()

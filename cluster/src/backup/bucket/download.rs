@@ -24,7 +24,7 @@ const BLOCKS_AHEAD: usize = 18;
 pub(super) struct Download {
     client: Arc<Client>,
     key: Key,
-    /// All blocks are of this version.
+    /// The ETag of the object when it was opened. Every block must come from that version of the object.
     etag: Option<String>,
     length: u64,
     window: Mutex<Window>,
@@ -43,7 +43,7 @@ impl Download {
     pub(super) fn open(client: Arc<Client>, key: Key) -> io::Result<Self> {
         let (etag, length, block) = match client.run(|store| fetch(store, key.clone(), 0..FIRST_BLOCK_BYTES, None)) {
             Ok((object, block)) => (object.e_tag, object.size, block),
-            // An empty object has no range.
+            // The server refuses any byte range of an empty object, so this error means that the object is empty.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => (None, 0, Bytes::new()),
             Err(error) => return Err(error),
         };
@@ -91,7 +91,8 @@ impl DiskFile for Download {
             if offset == window.end() {
                 self.advance(&mut window)?;
             } else if !(window.start..window.end()).contains(&offset) {
-                // A reader looks at the footer, and then continues where it was.
+                // Fetch these bytes without moving the window: a snapshot reader jumps to the file's footer, and then
+                // resumes at its earlier offset.
                 buf.copy_from_slice(&self.client.wait(self.request(offset..end)?)?);
                 break;
             }
@@ -131,7 +132,7 @@ async fn fetch(
     etag: Option<String>,
 ) -> Result<(ObjectMeta, Bytes), Failure> {
     let found = store.get_opts(&key, GetOptions::new().with_range(Some(range.clone()))).await?;
-    // Stores disagree on the form of `If-Match`, and some ignore that header.
+    // Compare the ETags here instead of sending `If-Match`: stores disagree on that header's form, and some ignore it.
     if etag.is_some() && found.meta.e_tag != etag {
         return Err(Failure::other("the object was replaced while it was read"));
     }

@@ -139,7 +139,7 @@ impl From<object_store::Error> for Failure {
             let advice = connection_advice(&cause.to_string());
             return Self::other(format!("the connection to the S3 server has failed: {cause}{advice}"));
         }
-        // The library has no public type with the status and the body.
+        // Parse the error's text, because `object_store` has no public error type with the HTTP status and body.
         let text = error.to_string();
         let status = text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3)?.parse::<u16>().ok());
         if status.is_none() && text.contains("token file") {

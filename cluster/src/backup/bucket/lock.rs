@@ -5,8 +5,9 @@
 //! changes, and takes over if the object stays the same for [`EXPIRY`]. So no two clocks are compared. Release 0.1.4
 //! follows the same rules, and deletes exports once it has taken over, so a holder cannot do without the renewals.
 //!
-//! Invariants: a holder begins a change only within [`TRUST`] of a renewal. A holder replaces the manifest only if
-//! nobody else has replaced it since the holder took the lock. This rule holds however long the holder was paused.
+//! Invariants: the lock's holder begins to write or delete an object only if it has renewed the lease within the last
+//! [`TRUST`]. A holder replaces the manifest only if nobody else has replaced it since the holder took the lock. This
+//! rule holds however long the holder was paused.
 
 use super::client::{Client, Object, Request, read};
 use super::failure::Failure;
@@ -31,13 +32,14 @@ const CONFIRM_ATTEMPTS: usize = 4;
 /// A size limit above the length of an owner's ID and its counter.
 const LOCK_BYTES_MAX: usize = 64;
 
-/// The condition for the next write of an object, or else what has taken that object's place.
+/// The outcome of a conditional write. `Ok` has the precondition for the object's next write. `Err` has the object that
+/// was found instead of the expected version, if there is one.
 type Swapped = Result<PutMode, Option<Object>>;
 
 pub(super) struct Lock {
     store: AmazonS3,
     key: Key,
-    /// A random ID, with which the object begins.
+    /// This backup's random ID, which it writes at the start of the lock object.
     owner: String,
     lease: Mutex<Lease>,
     manifest: Key,
@@ -50,7 +52,7 @@ pub(super) struct Lock {
 struct Lease {
     /// The condition for the next write of the object.
     version: PutMode,
-    /// Makes each version differ from all earlier ones.
+    /// A counter that is written into the lock object, so that each renewal changes the object's contents.
     renewals: u64,
     /// When the last successful renewal began. `None` once the lock is released.
     renewed: Option<Instant>,
@@ -79,7 +81,8 @@ pub(super) fn acquire(client: &Arc<Client>, store: AmazonS3, key: Key, manifest:
     guard.renewer = Some(client.start(|_| async move {
         loop {
             sleep(RENEWAL).await;
-            // The backup learns of a lasting failure when it confirms the lease.
+            // Ignore a failed renewal here. If renewals keep failing, `confirm` reports that before the backup's next
+            // write.
             let _ = renewed.renew(&mut *renewed.lease.lock().await).await;
         }
     })?);
@@ -160,7 +163,8 @@ impl Lock {
 
     async fn write(&self, lease: &mut Lease, bytes: Bytes) -> Result<(), Failure> {
         let mut outcome = self.swap(&self.key, bytes.clone(), &lease.version).await?;
-        // An earlier renewal has arrived, although its reply has not.
+        // The lock object still names this owner, so an earlier renewal succeeded and its reply was lost. Retry against
+        // the object's current ETag.
         if let Err(Some(Object { bytes: Some(found), etag })) = &outcome
             && found.starts_with(self.owner.as_bytes())
         {
@@ -171,7 +175,7 @@ impl Lock {
     }
 }
 
-/// The store's own `Debug` output would show its access key.
+/// Not derived, because the `Debug` output of `AmazonS3` would show the access key.
 impl fmt::Debug for Lock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lock").field("key", &self.key).finish_non_exhaustive()
@@ -230,7 +234,7 @@ async fn swap(store: &AmazonS3, key: &Key, bytes: Bytes, version: &PutMode) -> R
         Ok(written) => Ok(Ok(update(written.e_tag))),
         Err(AlreadyExists { .. } | Precondition { .. }) => {
             match read(store, key, bytes.len().max(LOCK_BYTES_MAX)).await? {
-                // The request was repeated, and its first copy has succeeded.
+                // The object already has our bytes: the request was retried, and its first attempt had succeeded.
                 Some(found) if found.bytes == Some(bytes) => Ok(Ok(update(found.etag))),
                 found => Ok(Err(found)),
             }

@@ -5,8 +5,9 @@
 //!
 //! Invariants:
 //! - Only the holder of the [lock](lock) changes an object, apart from the [probe](checksums).
-//! - Once a request has failed for good, every later call fails at once with that error. So a bucket that is out of
-//!   reach costs one timeout, and [`Disk::sync_dir`] tells whether an object that could not be read is to blame.
+//! - Once a request has failed for good, every later call fails at once with that error. So an unreachable bucket costs
+//!   only one timeout, and after a failed read, [`Disk::sync_dir`] shows whether the whole bucket has failed or only
+//!   that object.
 //! - No error holds a credential: see [`failure`].
 
 mod checksums;
@@ -137,7 +138,8 @@ impl Disk for Bucket {
         })
     }
 
-    /// Removes one level of files, the last name first. So an export first loses the file that marks it as complete.
+    /// Deletes the files directly in the directory, in reverse order of their names. An export's last file marks it as
+    /// complete, so a half-deleted export never looks complete.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
         self.list(path)?.iter().rev().try_for_each(|name| self.remove_file(&path.join(name)))
     }

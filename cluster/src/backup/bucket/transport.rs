@@ -19,8 +19,8 @@ use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The library's own connector needs a default cryptography provider for the process, which is the application's to
-/// choose.
+/// An HTTP connector with its own TLS configuration. The connector of `object_store` needs a process-wide default
+/// cryptography provider, which only the application should choose.
 #[derive(Debug)]
 pub(super) struct Connector {
     pub(super) roots: Arc<RootCertStore>,
@@ -79,7 +79,7 @@ impl Transport {
         let response = self.client.execute(request).await.map_err(classify)?;
         let status = response.status();
         if is_download && status.is_success() {
-            // The client resumes such a body by itself.
+            // Do not buffer the body of a download: the S3 client resumes an interrupted download by itself.
             return Ok(response);
         }
         let (head, body) = response.into_parts();
@@ -89,7 +89,7 @@ impl Transport {
             if refusal.is_transient() {
                 return Err(HttpError::new(HttpErrorKind::Request, refusal));
             } else if refusal.is_redirect() {
-                // The client would drop the status.
+                // Return the redirect as an error, because the S3 client would otherwise discard its HTTP status.
                 return Err(HttpError::new(HttpErrorKind::InvalidRequest, refusal));
             }
         }

@@ -54,7 +54,8 @@ pub(super) struct Upload {
 
 impl Upload {
     pub(super) fn new(client: Arc<Client>, writer: Writer, parts: Parts, key: Key) -> Self {
-        // Only a single request can be conditional.
+        // The manifest is never split into parts, because it needs a conditional write, which only a single-request
+        // upload supports.
         let part_bytes = if writer.lock.guards(&key) { usize::MAX } else { PART_BYTES_MIN };
         let (buffer, sent, in_flight) = Default::default();
         Self { client, writer, parts, key, part_bytes, written: 0, buffer, id: None, sent, in_flight }

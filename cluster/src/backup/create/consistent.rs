@@ -14,11 +14,13 @@ use longboat_raft::GroupId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The feature level from which hosts can hold commands and pin state, and manifests can record a consistent backup.
+/// The feature level from which hosts can delay new commands and pin state, and manifests can record a consistent
+/// backup.
 pub(super) const MOMENT_LEVEL: u32 = 5;
 /// The most moments that one attempt exports.
 const MOMENTS_MAX: usize = 3;
-/// How often writes pause for one moment. They then run for as long as they have paused, and at least for a tick.
+/// The most write pauses that are tried in order to take one moment. Between two pauses, writes run for as long as the
+/// last pause took, and at least for a tick.
 const PAUSES_MAX: usize = 5;
 /// How long replicas first get to catch up. The time doubles while a group has no replica that catches up.
 const FIRST_PATIENCE: Duration = Duration::from_secs(1);
@@ -69,7 +71,8 @@ impl Attempt<'_, '_> {
                 for group in self.spare_or_refuse(&survey, readiness.lacking, earlier)? {
                     prover.spare(group);
                 }
-                // Without the waiter, whose callback could keep the writes paused.
+                // Do not use the waiter here: it calls the user's progress callback, which could block while writes are
+                // paused.
                 let began = node.rpc().now();
                 let obstacle = match prover.prove(self.options.pause_max).await {
                     Ok(moment) => return Ok((survey, moment)),
@@ -92,7 +95,8 @@ impl Attempt<'_, '_> {
         }
     }
 
-    /// Fails if a host cannot take part, or may hide a group.
+    /// Surveys the hosts. Fails if a host's release cannot pause writes, or if a silent host may have a group that no
+    /// other host knows.
     async fn survey_for_moment(&mut self) -> Result<Inventory, BackupError> {
         let node = &self.source.node;
         self.waiter.reporter.expect(BackupPhase::Barrier, node.host().registry.running().len());
@@ -109,8 +113,8 @@ impl Attempt<'_, '_> {
         }
     }
 
-    /// Returns the ranges whose keys other ranges serve, as after a merge. The exports must confirm that. Fails for any
-    /// other group.
+    /// Returns the `lacking` groups if all of them are ranges whose keys other ranges serve, as after a merge, and
+    /// fails otherwise. The exports must later confirm that they have those keys.
     fn spare_or_refuse(
         &self,
         survey: &Inventory,

@@ -1,4 +1,5 @@
-//! Renews a coordinator's holds and pins, and releases them when dropped.
+//! Renews the write pauses (holds) and the state pins that a backup has requested from the hosts, and releases them
+//! when dropped.
 //!
 //! The renewals are tasks of the host, because the backup's own thread may wait for its directory or its callback.
 
@@ -13,10 +14,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A hold survives three lost renewals.
+/// A quarter of the lease, so that a write pause survives three lost renewals.
 const HOLD_RENEWAL_INTERVAL: Duration = HOLD_LEASE.checked_div(4).expect("the divisor is not zero");
 
-/// The hold on the commands of all hosts.
+/// A pause of new commands on all hosts, which ends when this value is dropped.
 pub(super) struct Pause {
     node: Arc<Node>,
     moment: Token,
@@ -41,7 +42,7 @@ impl Pause {
         pause
     }
 
-    /// Asks every host to hold its commands. The replies may take `timeout`.
+    /// Asks every host to delay new commands, and waits up to `timeout` for each reply.
     pub(super) fn hold(&self, timeout: Duration) -> FanOut<impl Future + use<>> {
         let duration = self.node.rpc().until(self.limit).min(HOLD_LEASE);
         let request = Hold { moment: self.moment, groups: self.groups.clone(), duration };

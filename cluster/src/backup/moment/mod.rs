@@ -4,7 +4,8 @@
 //! paused. `proof` is the coordinator, and `leases` keeps its holds and pins alive. `docs/internals/cluster.md` has the
 //! argument.
 //!
-//! Invariant: holds and clocks only let a proof succeed. No proof depends on them.
+//! Invariant: write pauses and clocks only make it likely that the proof of a moment succeeds. The proof's correctness
+//! depends on neither.
 
 mod leases;
 mod pins;

@@ -1,4 +1,4 @@
-//! A host's side of the moments that backups take: its holds, and the pins of its replicas.
+//! A host's part in a consistent backup: it pauses new commands (a *hold*), and pins the state of its replicas.
 //!
 //! Invariant: the pins of a moment are released when its coordinator ends the moment or stops renewing it.
 
@@ -25,7 +25,8 @@ use std::time::Duration;
 
 /// The most moments for which a host has pins.
 const MOMENTS_MAX: usize = 16;
-/// How long a new hold waits for the commands that were under way. The proof fails less often after that wait.
+/// How long a new write pause waits for the commands that are already in flight. This wait makes it less likely that a
+/// group changes during the proof of the moment.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The pins of one host, by moment.
@@ -115,7 +116,8 @@ pub(in crate::backup) fn serve(node: &Arc<Node>, disk: SharedDisk, dir: PathBuf)
     });
 }
 
-/// Begins, renews or ends a hold. The future of a new hold waits for the commands that local leaders have appended.
+/// Begins, renews or ends a pause of new commands. For a new pause, the future waits for the commands that local
+/// leaders have already appended.
 fn hold(node: Arc<Node>, Hold { moment, groups, duration }: Hold) -> impl Future<Output = ()> {
     let host = node.host();
     let is_new = host.hold_commands(moment, groups, node.rpc().after(duration.min(HOLD_LEASE)));
@@ -229,7 +231,8 @@ impl Session {
         let mut steps = Vec::with_capacity(reads.len());
         for (read, replica) in reads {
             let step = match async { read?.await }.await {
-                // Only now does an unchanged pin show that nothing has changed through the read index.
+                // Test the existing pin only after the read index is applied. If the pin is still current then, the
+                // state has not changed up to that index.
                 Ok(through) => match self.current_pin(&replica) {
                     Some(index) => Step::Done(Outcome::Pinned { index, through: through.max(index) }),
                     None => Step::Pinning(through, replica.pin_state()),
@@ -253,7 +256,8 @@ impl Session {
                 outcome,
             });
         }
-        // The replicas are listed last, so that the list has the children of the splits that the pins cover.
+        // List the other replicas after pinning, so that the list includes the child of every split in the pinned
+        // states.
         let running = running(host).into_iter().filter(|replica| !replica.is_closed());
         let others =
             running.filter(|it| groups.binary_search(&it.group).is_err() && !host.factories.is_catalog(it.group));
@@ -334,7 +338,7 @@ impl Session {
             for (group, (pin, save)) in released {
                 pin.release();
                 if let Save::Done(Ok(index)) = save {
-                    // The end of the session tries again.
+                    // A failure is ignored, because the session removes its whole directory when it ends.
                     drop(disk.remove_dir_all(&export_path(&dir, group, index)));
                 }
             }

@@ -65,7 +65,8 @@ pub(in crate::backup) struct Prover<'a> {
     /// Whether groups that appear belong to the backup.
     is_whole: bool,
     wanted: BTreeMap<GroupId, Wanted>,
-    /// The groups that have ended, and those that the caller does without.
+    /// The groups that were deleted or retired (`ended`), and those that the caller leaves out of the moment
+    /// (`spared`).
     ended: BTreeSet<GroupId>,
     spared: BTreeSet<GroupId>,
     /// The hosts that have answered the last round.
@@ -193,7 +194,8 @@ impl<'a> Prover<'a> {
             let known = self.wanted.iter().filter(|(group, _)| !added.contains(group));
             let lacking = Vec::from_iter(known.filter_map(|(group, wanted)| wanted.failure(*group, self.survey)));
             if !lacking.is_empty() {
-                // An election takes too long to keep the writes of all groups paused.
+                // Give up instead of waiting for an election, which would keep the writes of all groups paused for too
+                // long.
                 return Err(MomentObstacle::Unavailable(lacking));
             }
             let unsteady = self.wanted.iter().filter(|(_, wanted)| wanted.steady().next().is_none());

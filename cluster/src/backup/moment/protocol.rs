@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The longest that one call holds commands, and so how long writes wait for a coordinator that has died.
+/// The longest write pause that one `Hold` call can request. It bounds how long writes wait if the backup's coordinator
+/// dies.
 pub(super) const HOLD_LEASE: Duration = Duration::from_secs(1);
 
 /// Gets a read index for each of these groups, and pins the state there unless an earlier pin has that state.
@@ -62,7 +63,7 @@ pub(super) enum Outcome {
     Failed(Box<SkippedGroup>),
 }
 
-/// Holds the new commands of these groups, or of all. A duration of zero ends the hold.
+/// Delays new commands of these groups, or of all groups if `groups` is `None`. A duration of zero ends the delay.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Hold {
     pub(super) moment: Token,
@@ -88,7 +89,7 @@ impl Method for Keep {
     type Reply = Vec<GroupId>;
 }
 
-/// Extends the life of a moment's pins, and releases the pins of the groups that the backup has.
+/// Extends the life of a moment's pins, and releases the pins of the groups that the backup has already exported.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Renew {
     pub(super) moment: Token,

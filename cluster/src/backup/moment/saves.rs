@@ -51,7 +51,8 @@ async fn save_paused(node: Arc<Node>, session: Arc<Session>) {
     }
 }
 
-/// Begins the next save, or else ends the calling task's turn.
+/// Takes the next queued pin and marks its save as running. If none is queued, decrements `savers`, since the calling
+/// task then exits.
 fn next_paused(session: &Session) -> Option<(GroupId, Arc<StatePin>)> {
     let mut state = session.state.lock();
     while let Some(group) = state.paused.pop_front() {
