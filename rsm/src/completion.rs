@@ -195,7 +195,7 @@ impl<T: Send + 'static> Completion<T> {
 }
 
 impl<T> Completion<T> {
-    /// Releases the waker of `range`, which can only be on the range's first unresolved slot.
+    /// Drops the waker that was registered for the slots in `range`. Only the first unresolved slot can have it.
     fn unregister(&self, range: Range<u32>) {
         let waker = self.inner.lock().range(range).iter_mut().find_map(|slot| match slot {
             Slot::Waiting(waker) => Some(waker.take()),

@@ -1,7 +1,7 @@
 //! Change stream cursors, and the backlog of changes that they have not acknowledged.
 //!
 //! Cursors and the backlog are replicated state, like the session table: only log entries change them, and snapshots
-//! include them. Every replica can therefore serve every cursor, whatever its log still holds.
+//! include them. Every replica can therefore serve every cursor, even after its log has been compacted.
 //!
 //! Invariants: the backlog has exactly the commands that the state machine accepted after the oldest live cursor. A
 //! cursor whose lag exceeds its bound expires at the same index on every replica. A group without cursors has no table,
@@ -131,8 +131,8 @@ pub struct Page {
 /// An update of a cursor, replicated as a control entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Update {
-    /// Creates the cursor at the entry's position. An existing cursor only takes the new bound. Only releases without
-    /// `CreateOnce` propose this update and [`Update::Delete`].
+    /// Creates the cursor at the entry's position. If the cursor exists, only its lag limit is updated. Only releases
+    /// without `CreateOnce` propose this update and [`Update::Delete`].
     Create {
         /// The lag above which the cursor expires.
         lag_bytes_max: u64,
@@ -177,7 +177,7 @@ pub enum Refusal {
     Ahead,
     /// The update names an earlier generation or fence.
     Stale,
-    /// Changes after `after` are no longer available. The cursor stands at `resume`, or has expired.
+    /// Changes after `after` are no longer available. The cursor's position is `resume`, or the cursor has expired.
     Gap {
         /// The position that was asked for.
         after: StreamPosition,

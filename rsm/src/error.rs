@@ -72,7 +72,8 @@ pub enum TransferError {
         "the host of replica {0} is draining and takes no leaders; choose another target, or run `longboat drain --undo` there"
     )]
     Draining(ReplicaId),
-    /// The target's host has a slow, stalled or nearly full disk or a stalled worker, and takes no leaders.
+    /// The target's host has a slow, stalled or nearly full disk or a stalled worker, and accepts no leadership
+    /// transfers.
     #[error(
         "the host of replica {0} is not fit and takes no leaders; choose another target, or run `longboat cluster health`"
     )]

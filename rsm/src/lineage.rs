@@ -141,8 +141,8 @@ impl Lineage {
         self.ancestors().scan(group, |child, link| Some((link, std::mem::replace(child, link.parent))))
     }
 
-    /// Whether the group has made exactly the split `link` into `child`. Another split into the same child ID does not
-    /// count.
+    /// Whether this group created `child` by the split that `link` describes, judged by their nonces. Another split
+    /// into the same child ID does not count.
     pub fn has_split(&self, link: SplitParent, child: GroupId) -> bool {
         self.children().iter().any(|split| split.child == child && nonces_agree(split.nonce, link.nonce))
     }

@@ -66,7 +66,7 @@ pub enum MachineError {
     /// A snapshot's session table is invalid, or a state machine without session support was given session data.
     #[error("session table: {0}")]
     Sessions(String),
-    /// For [`DiskMachine::recover`]: another group on this host still holds the snapshot's keys, because that group has
+    /// For [`DiskMachine::recover`]: another group on this host still owns the snapshot's keys, because that group has
     /// yet to apply the split that gave them away. The engine repeats the recovery until the recovery succeeds.
     /// [`DiskMachine::apply_batch`] may also return this error for a group's first command, which the engine then
     /// repeats too. The text names the other group.
@@ -197,7 +197,7 @@ pub trait DynMachine: Send {
     }
 
     /// Applies the entries of `run` that follow `after`, until `slice` ends. Returns the index of the last entry
-    /// applied. Results are held until [`DynMachine::deliver`], so that the caller can publish that index first.
+    /// applied. Results are buffered until [`DynMachine::deliver`], so that the caller can publish that index first.
     ///
     /// # Errors
     /// Stops at the first error. The commands before the error have been applied and have results.

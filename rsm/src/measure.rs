@@ -45,7 +45,8 @@ impl Measured {
         self.handed.store(now.0, Ordering::Relaxed);
     }
 
-    /// The times so far. A stage that was skipped, or whose round began before the previous stage, took no time.
+    /// The times so far. If a stage was skipped, or its timestamp precedes that of the previous stage, it gets the
+    /// previous stage's timestamp.
     pub fn times(&self) -> StageTimes {
         let started = Time(self.started.load(Ordering::Relaxed)).max(self.submitted);
         let handed = Time(self.handed.load(Ordering::Relaxed)).max(started);

@@ -26,9 +26,9 @@ pub const BACKOFF_MS_MAX: u64 = 256;
 pub struct ClientSession {
     id: SessionId,
     next: u64,
-    /// The results through this number have arrived.
+    /// The client has received the results of all commands up to this sequence number.
     responded_to: u64,
-    /// The numbers above `responded_to` whose results have arrived out of order.
+    /// The sequence numbers above `responded_to` whose results have arrived out of order.
     arrived: BTreeSet<u64>,
 }
 

@@ -5,7 +5,7 @@
 //! on-disk state machine may lack results.
 //!
 //! Invariants: each (session, series) is applied at most once; session IDs are never reused, so an evicted session
-//! cannot return without its history; the table's size is bounded.
+//! cannot be re-created with no memory of the commands that it has applied; the table's size is bounded.
 
 mod encoding;
 mod map;
@@ -103,7 +103,7 @@ struct Session {
     used: Index,
     /// The session's key in [`SessionTable::by_use`]: the index of its last entry or of an earlier entry.
     listed: Index,
-    /// The client has the results through this number, so the table does not keep them.
+    /// The client has acknowledged all results up to this sequence number, so the table does not keep them.
     responded_to: u64,
     /// The applied commands after `responded_to`, in ascending order.
     results: SmallVec<(u64, Kept), 1>,
@@ -118,7 +118,8 @@ impl Session {
         self.results.binary_search_by_key(&series, |(series, _)| *series)
     }
 
-    /// Stores the record of a command. Returns the size of the result that the record replaces, if any.
+    /// Stores the outcome of the command with the sequence number `series`. Returns the size of the cached result that
+    /// it replaces, or zero.
     fn keep(&mut self, series: u64, kept: Kept) -> u64 {
         match self.position(series) {
             Ok(at) => std::mem::replace(&mut self.results[at].1, kept).bytes().len() as u64,
@@ -268,7 +269,7 @@ impl SessionTable {
     /// Records a command that an on-disk state machine has applied, with its result if the result is known and fits.
     ///
     /// A replica that rebuilds the table from the log lacks the results. So the size of the results must not evict a
-    /// session.
+    /// session, or replicas would evict different sessions.
     pub(crate) fn keep_applied(
         slot: &mut Option<Box<Self>>,
         id: SessionId,

@@ -1,6 +1,7 @@
 //! Limits on one call of a state machine, so that groups can share a thread.
 //!
-//! Invariant: a slice admits at least one operation, and none after its first refusal.
+//! Invariant: a time slice allows at least one operation, and once `admit` has returned `false`, it never returns
+//! `true` again.
 
 use longboat_io::Clock;
 use longboat_raft::Time;

@@ -166,13 +166,13 @@ pub(crate) fn not_implemented(method: &str) -> MachineError {
     MachineError::user(format!("check_split accepted a split, but {method} is not implemented"))
 }
 
-/// Whether the state machine's own storage is at or past the split.
+/// Whether the state machine's own storage has already applied the split's log entry.
 pub fn is_stored(machine: &dyn DynMachine, split: &Split) -> bool {
     machine.storage().is_some_and(|storage| storage.applied >= split.index)
 }
 
-/// Replays a run that a recorded snapshot covers. If the run has a split, the child already exists, so only the parent
-/// changes.
+/// Replays a run of log entries that precede a snapshot which the log store has recorded. If the run has a split, the
+/// child already exists, so only the parent changes.
 ///
 /// # Errors
 /// The state machine's error.

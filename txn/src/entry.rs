@@ -16,9 +16,9 @@ pub struct Entry {
     /// The version of the key's last write.
     pub version: Version,
     /// The version of the write that created the key. It is the fencing token of a [`Lease`](crate::Lease). If a key
-    /// has a deadline, a write of another value counts as a creation.
+    /// has an expiry deadline, writing a different value resets this version, as if the key were created anew.
     pub created: Version,
-    /// When the key expires, by the date of the hosts and to the millisecond.
+    /// When the key expires, on the hosts' wall clocks and to the millisecond.
     pub expires_at: Option<SystemTime>,
 }
 

@@ -1,4 +1,4 @@
-//! Reads the rows of a span from a cluster backup. It needs no host.
+//! Reads the rows of a span from a cluster backup. Reading needs no running host.
 //!
 //! Invariant: the rows end without an error only if exactly one export holds each key of the span.
 
@@ -164,7 +164,7 @@ fn find_parts(dir: &BackupDir, manifest: &BackupManifest, space: &str, span: &Sp
                     _ if span.is_empty() => {}
                     RangeState::Serving | RangeState::Merging => parts.push(Part { export, span }),
                     RangeState::Retired => {}
-                    // Another range may have had later rows.
+                    // This range was not serving, so another range may have had newer rows for these keys.
                     _ => {
                         return Err(failed(format_args!(
                             "group {} did not serve {span:?} in the backup",

@@ -1,7 +1,8 @@
 //! Lists the ranges of a key space, and splits and merges them on request.
 //!
-//! Invariant: once a call has succeeded, none of its attempts can still take effect. A boundary is fixed and released
-//! in a session. A split names the generation of its range, and a merge names the group that it removes.
+//! Invariant: once a call has succeeded, none of its attempts can still take effect. The commands that fix and release
+//! a boundary use a client session, which filters out duplicates. A split is conditional on the generation of its
+//! range, and a merge on the ID of the group that it removes.
 
 use super::Ranges;
 use super::call::{Access, Call};

@@ -20,8 +20,9 @@ impl<M: RangeMachine> Ranges<M> {
         self.administer(Task::Create(Vec::from_iter(hosts)))
     }
 
-    /// Gives up the rows of lost ranges, so that every key has an owner again. First restore whatever a backup has.
-    /// Never call this during a restore, or as a matter of routine. `longboat cluster fill-gaps` does the same.
+    /// Accepts the loss of the rows in lost ranges, and replaces those ranges so that every key has an owner again.
+    /// First restore whatever a backup has. Never call this during a restore, or as a matter of routine.
+    /// `longboat cluster fill-gaps` does the same.
     ///
     /// A *gap* is a span of keys that no range owns. A retired range that begins in a gap serves again, with the rows
     /// that it had at its merge. The other keys of a gap get an empty range on `hosts`, which begins at a fixed

@@ -1,6 +1,7 @@
 //! `Task`: the work that needs the catalog, and how an external client has a host run it. Each task is safe to repeat.
 //!
-//! A host that the client has given up on may still run its request later, so splits and merges have a condition.
+//! A host that the client has given up on may still run its request later, so splits and merges run only if the range
+//! is still the one that the client saw.
 
 use super::route::{Deadline, Router};
 use crate::model::error::{Error, ErrorKind, Result};
@@ -12,9 +13,9 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-/// The feature level from which hosts take an external client's commands for boundaries, and its conditional tasks.
+/// The feature level from which hosts accept an external client's commands for boundaries, and its conditional tasks.
 const CONDITIONS_LEVEL: u32 = 5;
-/// How long a client waits for a host that reaches the catalog, before it takes any host.
+/// How long a client waits for a host that reaches the catalog, before it falls back to trying every host.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A call of [`Ranges`](super::Ranges), or a step of a call. Tasks are sent over the network, so new variants go just
@@ -22,7 +23,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Task {
     Create(Vec<HostId>),
-    /// This task and the next three tasks have no condition. They are for clients and clusters of release 0.1.4.
+    /// This task and the next three tasks run unconditionally, even if they arrive late. They are for clients and
+    /// clusters of release 0.1.4.
     SplitAt(Vec<u8>),
     ReleaseBoundary(Vec<u8>),
     MergeAt(Vec<u8>),
@@ -140,7 +142,8 @@ async fn candidates(router: &Router, timeout: Duration) -> Vec<HostId> {
     hosts
 }
 
-/// Sends a request. A host that is cut off while it runs the request counts as lost.
+/// Sends a request. A host that is cut off while it runs the request is treated as disconnected, without waiting for
+/// its reply.
 async fn ask_unless_cut_off(
     router: &Router,
     host: HostId,
@@ -149,7 +152,8 @@ async fn ask_unless_cut_off(
 ) -> Result<Reply, CallError> {
     let (mut reply, mut cut_off) = (pin!(router.rpc.ask(host, request, timeout)), pin!(await_cut_off(router, host)));
     poll_fn(|cx| match reply.as_mut().poll(cx) {
-        // Without a condition, the host's attempt could undo later calls when the host returns.
+        // Only a conditional task is abandoned here. An unconditional task could still run when the host reconnects,
+        // and undo later calls.
         Poll::Pending if !may_have_old_hosts(router) => cut_off.as_mut().poll(cx).map(Err),
         polled => polled,
     })

@@ -106,7 +106,7 @@ impl<M: RangeMachine> Ranges<M> {
         let invalid = |limit| Error::new(ErrorKind::Invalid, format_args!("the key space's name {name:?} {limit}"));
         let client = client.map_err(invalid)?;
         let router = Arc::new(Router::new(home, name, factory));
-        // A group that takes no command may have given its keys away.
+        // Limit the retries within one group, because a group that accepts no command may no longer own the keys.
         client.limit_unapplied_retries(ATTEMPT_TIMEOUT);
         // Declaring a version makes each request take a lock.
         if M::VERSION > 1 {
@@ -115,8 +115,8 @@ impl<M: RangeMachine> Ranges<M> {
         Ok(Self { router, client, timeout: DEFAULT_TIMEOUT, staleness_max: None })
     }
 
-    /// Returns a handle whose calls time out after `timeout`. The default is 10 seconds. A call that visits several
-    /// ranges has this long for each.
+    /// Returns a handle whose calls time out after `timeout`. The default is 10 seconds. If a call visits several
+    /// ranges, the timeout applies to each range separately.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
@@ -246,7 +246,7 @@ impl<M: RangeMachine> Ranges<M> {
                 if result.as_ref().is_err_and(|error| error.kind == ClientErrorKind::Timeout)
                     && let Some(check) = self.check_space(group, ends_at).filter(|_| frees_space)
                 {
-                    // Otherwise the deletion's next attempt would fail in the same way.
+                    // Wait for the check of disk space, or the deletion's next attempt would time out in the same way.
                     let _ = check.await;
                 }
                 result
@@ -341,7 +341,7 @@ impl<M: RangeMachine> Ranges<M> {
             let pending = request(self.clone(), part.clone());
             match pending.await {
                 Ok(result) => results.push(result),
-                // The range has split, and has corrected its route.
+                // The range has split. Its refusal has updated the cached route, so try again.
                 Err(error) if error.kind == ErrorKind::CrossesRanges => continue,
                 Err(error) => return Err(error.after_effects(has_effects)),
             }
@@ -364,7 +364,7 @@ pub(crate) async fn result_of<T: DeserializeOwned + 'static>(
         }
         Err(error) => match error.kind {
             ClientErrorKind::UnknownGroup => Ok(None),
-            // A step is safe to repeat.
+            // These requests are safe to repeat, so report a timeout, which callers retry.
             ClientErrorKind::Interrupted | ClientErrorKind::NotServed => {
                 Err(Error { kind: ErrorKind::Timeout, ..Error::of_client(error) })
             }

@@ -52,7 +52,7 @@ impl<M: RangeMachine> Scan<M> {
         Self { page_rows: rows.max(1), ..self }
     }
 
-    /// The keys that the scan has yet to pass. A new scan of these keys, on any host, continues this scan.
+    /// The span of keys that the scan has not returned yet. A new scan of these keys, on any host, continues this scan.
     pub fn remaining(&self) -> Span {
         match (self.fetched.front(), &self.rest) {
             (Some((next, _)), _) if self.is_reverse => self.span.intersection(&Span::from(&[][..]..=&next[..])),

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 /// The most ranges in an answer.
 const HINTS_MAX: usize = 64;
-/// The most ranges in an answer that start at or before a key. The nearest range may be the source of a merge that has
-/// taken place.
+/// The most ranges in an answer that start at or before a key. The nearest range may already have been merged into its
+/// left neighbour.
 const PRECEDING_MAX: usize = 4;
 /// The most stopped ranges that an answer skips, in each direction. Any number of retired ranges may lie inside the
 /// span of the key's owner.

@@ -77,7 +77,8 @@ impl RangeStore {
         let wanted = Vec::from_iter(self.wanted());
         let host = self.open(file)?;
         block_on(creation::found_with(&host.cluster(), &wanted)).map_err(OpenError::Extension)?;
-        // A range that finds no leader must not keep the host from opening, because its remedy needs the host.
+        // A range that finds no leader must not keep the host from opening, because repairing the range needs a running
+        // host.
         let _ = host.wait_ready(ELECTION_WAIT);
         Ok(host)
     }

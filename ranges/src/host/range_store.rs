@@ -193,8 +193,8 @@ impl RangeStore {
     /// Sets the requests per second above which a range splits. Each item of a batch counts as a request. Default:
     /// 2,500. Zero turns splits by load off.
     ///
-    /// A range splits by load only if its machine [allows that](RangeMachine::SPLITS_BY_LOAD), and if some key has
-    /// divided the range's requests for ten seconds.
+    /// A range splits by load only if its machine [allows that](RangeMachine::SPLITS_BY_LOAD), and if, for ten seconds,
+    /// some split key would have given both halves a fair share of the requests.
     ///
     /// A range with at least a tenth of this rate does not merge automatically, and its leader is placed according to
     /// the hosts' loads.
@@ -436,7 +436,8 @@ impl RangeStore {
             |limit| ConfigError { field: "rocksdb_options", value: format!("{:?}", self.tuning.overrides), limit };
         let rocks_options = self.tuning.options().map_err(invalid)?;
         options.leadership.balance |= self.load.balances_leaders;
-        // A preferred leader would take its range back.
+        // Leaders are not balanced by load if a preferred leader is configured, because it would take the leadership
+        // back.
         let balances_leaders = self.load.balances_leaders && self.group_config.preferred_leader.is_zero();
         let load = load::Settings { balances_leaders, ..self.load };
 

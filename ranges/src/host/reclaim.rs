@@ -66,7 +66,7 @@ impl Drop for RunningCompaction<'_> {
     }
 }
 
-/// Waits until the due garbage may be compacted. Returns `None` once the host closes.
+/// Waits until it is time to compact the deleted rows that have accumulated. Returns `None` once the host closes.
 async fn collect(node: &Node, garbage: &Garbage) -> Option<()> {
     garbage.wait().await;
     let mut waited = Duration::ZERO;

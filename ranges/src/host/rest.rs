@@ -11,9 +11,9 @@ use std::time::Duration;
 
 /// The time without an entry after which a replica is at rest.
 const REST: Duration = Duration::from_secs(5);
-/// Fewer entries are cheaper to replay than a snapshot is to take.
+/// The fewest log entries that justify a snapshot. Replaying fewer entries costs less than the snapshot.
 pub(crate) const ENTRIES_MIN: u64 = 256;
-/// A smaller backlog is not worth a snapshot.
+/// The smallest backlog of watch changes for which a new snapshot is taken to free the backlog's space.
 const BACKLOG_BYTES_MIN: u64 = 512 << 10;
 /// The most snapshots that are requested after one pause, so that the snapshots for clients and followers do not wait
 /// in a long queue.
@@ -47,7 +47,8 @@ pub(crate) fn start(node: &Arc<Node>, space: Arc<Space>) {
                 let needs_snapshot = entries >= ENTRIES_MIN || (entries > 0 && is_released);
                 snapshots += usize::from(needs_snapshot);
                 let is_refused = needs_snapshot && !space.snapshot(*group, None);
-                // A replica without a leader may have yet to replay its log. The release of a backlog notifies nobody.
+                // A replica without a leader may have yet to replay its log. A replica with a large backlog of watch
+                // changes also stays in the list, because nothing signals when that backlog is acknowledged.
                 is_refused || applied < replica.published.last() || backlog_bytes >= BACKLOG_BYTES_MIN
             });
             if own.sleep(REST).await.is_err() {

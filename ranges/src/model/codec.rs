@@ -79,7 +79,8 @@ fn decode_plain<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     }
 }
 
-/// Like [`try_encode`], but a lone zero becomes nothing. So `()`, `None`, `false`, 0 and a first variant need no row.
+/// Like [`try_encode`], but an encoding that is a single zero byte becomes empty. So replicas need not store a reply of
+/// `()`, `None`, `false`, 0 or an enum's first variant.
 pub(crate) fn encode_output(value: &(impl Serialize + 'static)) -> Result<Vec<u8>> {
     encode_whole(value).map(|bytes| if bytes[..] == [0] { Vec::new() } else { into_vec(bytes) })
 }
@@ -96,7 +97,7 @@ fn invalid<T>(action: &str, problem: impl std::fmt::Display) -> Error {
     Error::new(ErrorKind::Invalid, format_args!("cannot {action} {} as postcard: {problem}", type_name::<T>()))
 }
 
-/// Bytes that are copied at once. The encoding is that of `Vec<u8>`, which serde visits byte by byte.
+/// A byte string that serde copies in one step. The encoding is that of `Vec<u8>`, which serde visits byte by byte.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Blob(#[serde(with = "blob")] pub(crate) Vec<u8>);
 

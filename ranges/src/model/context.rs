@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::time::SystemTime;
 
-/// A point in the history of a key, from [`Rows::position`](crate::Rows::position).
+/// A point in the sequence of commands for a key, from [`Rows::position`](crate::Rows::position).
 ///
 /// The positions of a key only rise, also through splits, merges, restores and recoveries. The commands of a
 /// [batch](crate::Ranges::write_many) may share a position. Positions of keys in different ranges are unrelated.

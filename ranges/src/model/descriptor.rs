@@ -10,8 +10,8 @@ use std::time::Duration;
 pub(crate) const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
 /// Precedes every epoch.
 const NO_EPOCH: GroupEpoch = GroupEpoch(0);
-/// A range that passes a check gets a higher tenure (see `Standing::tenure`) than this value. Without a check, billions
-/// of merges would be needed to reach this value.
+/// A range that passes the check of key ownership gets a higher tenure (see `Standing::tenure`) than this value.
+/// Without a check, billions of merges would be needed to reach this value.
 pub(crate) const CHECKED_TENURE: u64 = 1 << 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +26,8 @@ pub(crate) struct Descriptor {
     pub(crate) parent: Option<(GroupId, Index)>,
 }
 
-/// A range's right to its keys.
+/// The part of a descriptor that says whether the range may serve its keys, and how it ranks against other ranges that
+/// claim them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Standing {
     pub(crate) state: State,
@@ -54,7 +55,7 @@ pub(crate) enum State {
     Aborted(Box<Merge>),
     /// The source of a merge.
     Frozen(Box<Merge>),
-    /// Another range may have this range's keys.
+    /// The range does not serve until a check has shown that no other range owns its keys.
     Checking,
     /// Another range has taken this range's keys. This range keeps its rows and sessions.
     Retired,
@@ -64,7 +65,8 @@ pub(crate) enum State {
     Superseded,
 }
 
-/// A recovery repeats generations, so a condition also names the epoch.
+/// Identifies one state of a descriptor, for conditional steps. It includes the epoch, because a recovery can reuse
+/// generation numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Version {
     pub(crate) epoch: GroupEpoch,
@@ -107,7 +109,7 @@ impl State {
         }
     }
 
-    /// Whether the range serves its keys, or may begin to serve them without an announcement.
+    /// Whether the range serves its keys, or may resume serving them without first being revived.
     pub(crate) fn claims(&self) -> bool {
         self.published() != RangeState::Retired
     }
@@ -185,7 +187,8 @@ impl Descriptor {
         (left, Self { span, generation, standing, is_fixed: false, parent })
     }
 
-    /// A recovery or a restore may have undone or invented a step, so the range forgets its merge, and checks its keys.
+    /// A recovery or a restore may have undone a step of a merge, or committed a step that was never committed before.
+    /// So in a new epoch the range forgets its merge, and checks that it still owns its keys.
     pub(crate) fn in_epoch(&self, epoch: GroupEpoch) -> Self {
         let state = if self.state().claims() { State::Checking } else { self.state().clone() };
         Self { standing: Standing { state, epoch, ..self.standing.clone() }, ..self.clone() }

@@ -67,7 +67,7 @@ impl<M: RangeMachine> Entry<M> {
     }
 }
 
-/// What a call keeps of its entry. A proposal is small, because another thread frees it.
+/// The log entry that a call keeps for its attempts. A proposal is small, because another thread frees it.
 pub(crate) enum Proposal<M: RangeMachine> {
     /// The encoded entry.
     Ordinary(Bytes),
@@ -205,7 +205,7 @@ pub(crate) enum Reply {
     /// The range does not have the request's whole span. A group that has no keys has no descriptor.
     NotOwner(Option<Box<Descriptor>>),
     Refused(ErrorKind, String),
-    /// The range takes no such request in its present state. This range or another range may take the request later.
+    /// The range does not accept such a request in its present state. This range or another range may accept it later.
     Paused,
 }
 

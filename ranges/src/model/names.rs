@@ -6,7 +6,8 @@ use longboat_cluster::ownership::KeySpace;
 use siphasher::sip::SipHasher13;
 use std::ops::Range;
 
-/// The longest name of a key space or a watch. The engine's names have 64 bytes, and get a prefix or suffix.
+/// The longest name of a key space or a watch. The engine allows names of 64 bytes, and this crate adds a prefix or
+/// suffix.
 const NAME_BYTES_MAX: usize = 48;
 /// The longest names of a key space and its machine together.
 const NAMES_BYTES_MAX: usize = 56;

@@ -1,4 +1,4 @@
-//! `Notes`: a set that any thread adds to, and one task takes.
+//! `Notes`: a set that any thread adds to, and that one task waits for and drains.
 
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

@@ -19,10 +19,10 @@ pub const KEY_BYTES_MAX: usize = 8 << 10;
 pub const VALUE_BYTES_MAX: usize = 4 << 20;
 /// The most bytes that one command writes.
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
-/// The bytes that a write counts for, in addition to its key and value.
+/// The fixed overhead that each write adds to a command's written bytes, besides its key and value.
 const WRITE_BYTES: usize = 32;
-/// If a deleted span has at most this many rows, the rows count as writes. This limit decides the outcome of commands,
-/// so it must never change.
+/// If a deleted span has at most this many rows, their deletions count towards the command's limit of written bytes.
+/// This limit decides the outcome of commands, so it must never change.
 const COUNTED_DELETIONS_MAX: usize = 64;
 /// A span is deleted row by row up to this many rows, and up to this size of all such rows in a command. A span
 /// deletion waits for a sync, slows down later reads, and causes early flushes.
@@ -196,14 +196,14 @@ impl<'a> Rows<'a> {
         self.check_is_query("mark").map(|()| self.context.mark())
     }
 
-    /// The date on the host that answers this query. A command that reads the date fails, because hosts have different
-    /// dates.
+    /// The wall-clock time on the host that answers this query. A command that calls this method fails, because the
+    /// hosts' clocks differ.
     pub fn date(&self) -> Result<SystemTime, Abort> {
         self.check_is_query("date").map(|()| self.context.date())
     }
 
-    /// Adds to the metric `longboat_range_events_total`, even if the request fails afterwards. A command counts on
-    /// its leader's host, and a query on the host that answers it.
+    /// Adds to the metric `longboat_range_events_total`, even if the request fails afterwards. For a command, only the
+    /// leader's host updates the metric. For a query, the host that answers it does.
     pub fn count(&self, event: &'static str, amount: u64) {
         self.context.count(event, amount);
     }

@@ -35,7 +35,7 @@ pub(crate) enum Verdict {
     Doubt,
     /// Equivalent to `ResumeAbove(0)`.
     Resume,
-    /// The range gives up its keys from this key on.
+    /// The range gives up ownership of its keys from this key on.
     Yield(Vec<u8>),
     Revive,
     Seal,
@@ -66,7 +66,7 @@ impl Descriptor {
             (Step::Abort(merge), State::Reserved(own)) if **own == *merge => State::Aborted(own.clone()),
             (Step::Retire(merge), State::Frozen(own)) if **own == *merge => next.retire(merge.target_version),
             (Step::Thaw(merge), State::Frozen(own)) if **own == *merge => next.resume(0),
-            // The new generation stops a late Freeze.
+            // The source is not frozen yet. Raising its generation makes a delayed `Freeze` fail its version check.
             (Step::Thaw(merge), State::Serving) if merge.source_version == version => State::Serving,
             (Step::FinishCommit(merge), State::Committed(own)) | (Step::FinishAbort(merge), State::Aborted(own))
                 if **own == *merge =>

@@ -113,7 +113,7 @@ pub(super) struct Lent {
 }
 
 impl Drop for Lent {
-    /// Iterates, because recursion would overflow the stack.
+    /// Frees the list in a loop, because the default recursive drop could overflow the stack.
     fn drop(&mut self) {
         let mut next = self.next.take();
         while let Some(mut node) = next {

@@ -20,7 +20,7 @@ const VERSION: [u8; 4] = 2u32.to_le_bytes();
 /// Builds a session section from an encoded session table, which may be empty, and the cursors.
 pub(crate) fn join_tables(sessions: Vec<u8>, cursors: Option<&Cursors>) -> Vec<u8> {
     let Some(cursors) = cursors.filter(|cursors| !cursors.0.lock().is_empty()) else { return sessions };
-    // Payloads are shared, so that readers do not wait for the encoding.
+    // The message shares the table's payloads, so it is encoded after the lock is released and readers need not wait.
     let message = to_message(&cursors.0.lock());
     let mut out = Vec::with_capacity(8 + sessions.len() + message.encoded_len());
     out.put_slice(&VERSION);

@@ -51,7 +51,8 @@ impl Record {
 pub(super) struct Table {
     epoch: GroupEpoch,
     cursors: BTreeMap<String, Cursor>,
-    /// The position of the last retried creation, or zero.
+    /// The position of the last retried `CreateOnce` update, or zero. Creations that were prepared before it are
+    /// refused as stale.
     fence: StreamPosition,
     backlog: VecDeque<Record>,
     /// The offset of the next record.
@@ -60,7 +61,7 @@ pub(super) struct Table {
     accepted_split: Index,
     /// A split whose second entry has not been applied. Reads stop before such a split, for two reasons. The child may
     /// have no quorum yet, and an on-disk replica that replays the split only assumes that it was accepted. This field
-    /// is not replicated, because the second entry may never follow a snapshot.
+    /// is not replicated, because a replica that starts from a snapshot may never see the split's second entry.
     open_split: Option<StreamPosition>,
 }
 

@@ -216,7 +216,7 @@ impl Response {
     }
 }
 
-/// Omits a zero position, so that a message without generations has the bytes of feature level 1.
+/// Omits a zero position, so that a message without generations is encoded exactly as at feature level 1.
 pub(super) fn nonzero(position: StreamPosition) -> Option<pb::Position> {
     (position != StreamPosition::default()).then(|| position.into())
 }

@@ -72,8 +72,8 @@ impl Remains {
         self.consumed.iter().any(|name| name == cursor)
     }
 
-    /// Adds what another host remembers. Only the record from the replica with the longer log shows where the changes
-    /// end.
+    /// Merges in what another host remembers of the deleted group. The list of cursors that had acknowledged every
+    /// change is taken from the replica with the longer log, because the other replica may lack the last changes.
     pub fn merge_from(&mut self, other: Self) {
         self.children.extend(other.children);
         self.children.sort_unstable();
@@ -91,7 +91,7 @@ impl Remains {
 }
 
 /// The stores on which the members of a deleted group were placed. The stores distinguish the group from a group that
-/// was created in the same way on other data directories, and so has the same history.
+/// was created in the same way on other data directories, and so has the same `History` value.
 ///
 /// The encoding of this message may follow the encoding of [`Remains`]. Each message ignores the fields of the other.
 #[derive(Clone, PartialEq, Message)]
@@ -104,7 +104,7 @@ pub struct MemberStores {
 }
 
 impl MemberStores {
-    /// Records the stores of the given members, for the group that has this history.
+    /// Records the stores of the given members, for the group that `history` identifies.
     pub fn new(history: History, stores: impl IntoIterator<Item = (ReplicaId, StoreId)>) -> Self {
         let hash = |store: StoreId| stable_hash([store.0 as u64, (store.0 >> 64) as u64]);
         let stores = stores.into_iter().map(|(replica, store)| (replica.0, hash(store))).collect();
@@ -121,8 +121,8 @@ impl MemberStores {
         Self::decode(remains).unwrap_or_default()
     }
 
-    /// Whether `remains` belong to a different group with the same history. A member never changes its store, so a
-    /// different store means a different group.
+    /// Whether `remains` belong to a different group with the same `History` value. A member never changes its store,
+    /// so a different store means a different group.
     pub fn contradict(&self, remains: &[u8]) -> bool {
         let other = Self::in_remains(remains);
         let differs = |(replica, store): (&u64, &u64)| other.stores.get(replica).is_some_and(|it| it != store);

@@ -4,9 +4,11 @@ use super::*;
 use crate::cursor::check_tables;
 use longboat_raft::{History, ReplicaId, StoreId};
 
-/// The child of group 7, with two children of its own and an empty session table. Never regenerate it.
+/// The encoded lineage of a child of group 7, with two children of its own and an empty session table. Never regenerate
+/// it.
 const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-3");
-/// Children 8 and 300; cursor `a` was at the end of a log of 10 entries. Never regenerate it.
+/// The encoded remains of a deleted group with the children 8 and 300, whose cursor `a` had acknowledged its whole log
+/// of 10 entries. Never regenerate it.
 const REMAINS: &[u8] = include_bytes!("../../corpus/cursors/remains");
 const NO_SESSIONS: &[u8] = b"\x01\0\0\0\0\0\0\0";
 

@@ -20,7 +20,8 @@ use longboat_raft::{EntryKind, EntryRef, Index, PayloadCodec, Run, SessionCall, 
 use std::any::Any;
 use std::cell::Cell;
 
-/// The most entries that are previewed, so that entries with sessions can share a batch.
+/// The most entries that are checked against the session table in advance, so that commands with sessions can be
+/// applied in one batch.
 const PREVIEWED_MAX: usize = 1_024;
 
 /// An iterator over a batch of committed commands and their log indexes, in log order.
@@ -284,7 +285,7 @@ impl<O: Send + 'static> Results<O> {
         self.omitted.clear();
         self.last_command = Index::ZERO;
         self.updated = None;
-        // Fails only while the thread ends.
+        // `try_with` fails only while the thread is exiting, and the buffers are then dropped.
         let _ = BUFFERS.try_with(|buffers| buffers.set(Some(self)));
     }
 }
@@ -292,7 +293,7 @@ impl<O: Send + 'static> Results<O> {
 /// Applies runs, and owns the session table, the cursors and the lineage.
 #[derive(Debug)]
 pub(super) struct Applier<O> {
-    /// The results held between [`Applier::apply`] and [`Applier::complete`].
+    /// The results that are buffered between [`Applier::apply`] and [`Applier::complete`].
     results: Option<Box<Results<O>>>,
     codec: Option<OutputCodec<O>>,
     table: Option<Box<SessionTable>>,
@@ -306,7 +307,7 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     /// See [`DynMachine::apply_slice`](super::DynMachine::apply_slice). Skips the entries through `stored`, which the
-    /// state machine already has. Results are held until [`Applier::complete`].
+    /// state machine already has. Results are buffered until [`Applier::complete`].
     #[inline]
     pub(super) fn apply<M>(
         &mut self,
@@ -579,8 +580,8 @@ impl<O: Send + 'static> Applier<O> {
         Ok(skipped)
     }
 
-    /// Records an on-disk state machine's command. The command's result displaces older results, which a retry is less
-    /// likely to need.
+    /// Records in the session table that an on-disk state machine has applied a command. If the cache is full, the
+    /// command's result evicts older results, which a retry is less likely to need.
     fn keep_applied<M>(&mut self, session: SessionId, series: u64, result: Option<EncodedResult>, is_refused: bool)
     where
         M: Applies<Output = O>,
@@ -593,7 +594,7 @@ impl<O: Send + 'static> Applier<O> {
         SessionTable::keep_applied(&mut self.table, session, series, result, is_refused);
     }
 
-    /// Passes the session entry at `index` through the table.
+    /// Updates the session table with the entry at `index`, and decides whether the entry's command is applied.
     fn admit(&mut self, index: Index, call: SessionCall) -> Result<Admission<O>, MachineError> {
         let Some(codec) = self.codec else {
             // The proposer runs a version of this state machine that supports sessions and applies the entry. Skipping
@@ -633,7 +634,7 @@ impl<O: Send + 'static> Applier<O> {
         of_run.done();
     }
 
-    /// Whether commands leave the session table and the cursors as they are.
+    /// Whether the group has neither a session table nor cursors, so that applying commands changes neither.
     pub(super) fn has_fixed_tables(&self) -> bool {
         self.table.is_none() && self.cursors.is_none()
     }

@@ -71,12 +71,12 @@ use std::time::Duration;
 ///   members.
 ///
 /// Create a wider range only after `delete_group` has succeeded for the narrower ranges. Otherwise every replica finds
-/// the first command obsolete: `create_group` times out, and the replicas report `state_lost`. Once the keys are free,
-/// restart one of their hosts, which repeats the command.
+/// the first command obsolete: `create_group` times out, and the replicas report `state_lost`. Once no other range has
+/// those keys, restart one of their hosts, which repeats the command.
 ///
-/// **Do not merge such ranges.** These rules hold only because ranges never grow. After a merge, a lagging host would
-/// mistake the newer range for the older, or delete the merged keys together with the group that they came from. The
-/// host would then lose those keys without an error.
+/// **Do not merge such ranges.** These rules are correct only because a range's span of keys never widens. After a
+/// merge, a lagging host would mistake the newer range for the older, or delete the merged keys together with the group
+/// that they came from. The host would then lose those keys without an error.
 ///
 /// `on_delete` is also called for a child that was split off in place on this host but never started there. Delete only
 /// the range that is stored for the group, because keys that a parent once had may now be its child's.
@@ -227,9 +227,9 @@ pub trait DiskMachine: Send + 'static {
     /// is applied.
     ///
     /// # Errors
-    /// A group must not overwrite keys that another group in the same store holds. If the snapshot has such keys,
-    /// return [`MachineError::RecoveryDeferred`] or [`MachineError::StateObsolete`] before changing anything. Any other
-    /// error stops this replica.
+    /// A group must not overwrite keys that another group in the same store owns. If the snapshot has such keys, return
+    /// [`MachineError::RecoveryDeferred`] or [`MachineError::StateObsolete`] before changing anything. Any other error
+    /// stops this replica.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
 
     /// See [`StateMachine::recover_with_stop_signal`](super::StateMachine::recover_with_stop_signal). An early return
@@ -351,8 +351,8 @@ pub trait DiskMachine: Send + 'static {
         Ok(None)
     }
 
-    /// Deletes the stored refusals and outputs through this index, because their entries have left the log. Called
-    /// before each snapshot.
+    /// Deletes the stored refusals and outputs through this index, because their entries have been compacted from the
+    /// log. Called before each snapshot.
     ///
     /// # Errors
     /// An error fails only that snapshot.

@@ -33,7 +33,8 @@ use std::io;
 /// batches of such a state machine to take about 8 ms plus twice the fixed cost of a call.
 ///
 /// When a call exceeds `apply_stall_ms`, the other groups move to one of four spare threads. If the next call stalls
-/// too, the host gives up its leaders. One slow call causes no election in another group.
+/// too, the host transfers the leadership of its groups to other hosts. One slow call causes no election in another
+/// group.
 ///
 /// The lookup of a `read` pauses the group's writes, and so does `state_hash`. After 6 ms, the other groups continue on
 /// another thread. The host does that for up to 16 such calls at once. To scan a `ConcurrentMachine` or a `DiskMachine`

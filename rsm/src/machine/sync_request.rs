@@ -43,7 +43,7 @@ impl SyncRequest {
 }
 
 impl Drop for SyncRequest {
-    /// The first outcome of a completion wins.
+    /// Fails the request. This does nothing after `complete`, because a completion keeps its first outcome.
     fn drop(&mut self) {
         self.resolve(Err(MachineError::user("the sync request was dropped")));
     }

@@ -7,7 +7,8 @@ use crate::machine::MachineError;
 use longboat_raft::{Index, SessionId};
 
 const TABLE_VERSION: u32 = 1;
-/// The version of a table that lacks results. The version numbers from 2 to 4 mark other parts of a session section.
+/// The format version of a table in which the results of some applied commands are missing. The version numbers from 2
+/// to 4 mark other parts of a session section.
 const PARTIAL_VERSION: u32 = 5;
 /// The version of a table that lacks the result of a refused command.
 const REFUSALS_VERSION: u32 = 6;

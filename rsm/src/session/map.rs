@@ -5,7 +5,8 @@ use longboat_raft::SessionId;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
-/// The clients of a host share one session, and most groups are on three hosts.
+/// The number of sessions that are stored inline. Three usually suffice, because the clients of a host share one
+/// session, and most groups are on three hosts.
 const INLINE_SESSIONS: usize = 3;
 /// Up to this many sessions are searched one by one.
 const SEARCHED_SESSIONS_MAX: usize = 8;

@@ -145,7 +145,7 @@ fn the_session_not_used_for_longest_is_evicted_and_its_retry_refused() {
     assert_eq!(results, [Err(RequestError::SessionExpired), Ok(1), Ok(3)]);
     assert!(!RequestError::SessionExpired.may_have_applied());
     assert_eq!(applied(&machine), [50, 60, 70]);
-    // A smaller bound in a later registration evicts more.
+    // A later registration with a lower limit of sessions evicts all sessions above that limit.
     apply(&mut machine, 10, &[Entry::Register(1)]);
     assert_eq!(SessionTable::decode(&machine.sessions()).unwrap().len(), 1);
 }

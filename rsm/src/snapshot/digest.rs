@@ -1,7 +1,8 @@
 //! The digest that distinguishes exports. It is part of the fingerprint of a group that begins from an export.
 //!
-//! Replicas may write equal state in different orders, as a hash map does. So the digest covers how often each byte
-//! value occurs, not where. Invariant: the digest is the same in every build and for every compression.
+//! Replicas may write equal state in different orders, as a hash map does. So the digest hashes how often each byte
+//! value occurs, and ignores the order of the bytes. Invariant: the digest is the same in every build and for every
+//! compression.
 
 use super::error::SnapshotError;
 use super::export::open_export;

@@ -9,7 +9,7 @@ use bytes::BytesMut;
 
 /// A destination for encoded blocks.
 pub(crate) trait BlockSink {
-    /// Takes the next bytes of the file.
+    /// Appends the next bytes of the snapshot file to the destination.
     fn put(&mut self, bytes: &[u8]) -> Result<(), SnapshotError>;
 }
 

@@ -54,7 +54,7 @@ pub enum SnapshotError {
     /// The snapshot holds only metadata, and the state machine's storage lacks the corresponding state.
     #[error("cannot recover from a metadata-only snapshot: {0}")]
     Behind(String),
-    /// The state machine cannot recover yet, because another group holds the snapshot's keys.
+    /// The state machine cannot recover yet, because another group on this host still owns the snapshot's keys.
     #[error("the recovery is deferred: {0}")]
     Deferred(String),
     /// The state machine needs a newer snapshot, because another group has taken over some of this snapshot's keys.

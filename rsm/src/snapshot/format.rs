@@ -142,7 +142,8 @@ pub(crate) struct Footer {
     pub(crate) whole_crc: u32,
 }
 
-/// The size of a snapshot file at `meta` that holds neither state nor cursors.
+/// The size of a snapshot file that has only a header, which encodes `meta`, and a footer, but neither state nor
+/// cursors.
 pub fn empty_file_bytes(meta: &SnapshotMeta) -> u64 {
     (PREFIX_BYTES + FIXED_BODY_BYTES + meta.membership.encode().len() + CRC_BYTES + FOOTER_BYTES) as u64
 }
@@ -339,12 +340,12 @@ pub(crate) fn block_seed(layout: &Layout, number: u64, header: &[u8; BLOCK_HEADE
 }
 
 impl Footer {
-    /// The counts before the first block.
+    /// The footer of a file that has no blocks yet.
     pub(crate) fn begin(layout: &Layout) -> Self {
         Self { blocks: 0, raw_bytes: 0, stored_bytes: 0, whole_crc: crc32c(&layout.header_crc.to_le_bytes()) }
     }
 
-    /// Counts a block, given its header.
+    /// Adds a block to the footer's totals and checksum, given the block's header.
     pub(crate) fn add(&mut self, header: &[u8; BLOCK_HEADER_BYTES]) {
         self.blocks += 1;
         self.stored_bytes += u64::from(u32_at(header, 0));

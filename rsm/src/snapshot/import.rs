@@ -26,7 +26,7 @@ const COPY_BYTES: usize = 256 << 10;
 /// What an import keeps of an export's session section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// Everything: the group continues.
+    /// Everything, because the import continues the same group.
     All,
     /// Only the client sessions: a new group has neither the splits nor the change stream of the exported group.
     Sessions,

@@ -35,7 +35,8 @@ pub struct LiveSnapshot {
     copy: Option<FileCopy>,
     whole: bool,
     sent: bool,
-    /// If set, the stream fails unless this proof shows, by the end of the state, that the state machine writes state.
+    /// If set, the stream fails if the state machine has written no state, in this or an earlier save. This detects a
+    /// `save` that is only a stub.
     proof: Option<StateProof>,
     stop: Arc<AtomicBool>,
     progress: Arc<Progress>,

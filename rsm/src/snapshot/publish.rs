@@ -126,7 +126,8 @@ impl Publication {
         &self.header
     }
 
-    /// Whether stopping the job can still undo the publication.
+    /// Whether stopping the job can still undo the publication. Only an export that has its final name cannot be
+    /// undone.
     pub(super) fn is_revocable(&self) -> bool {
         self.dest.export.is_none() || self.stage <= Stage::Rename
     }

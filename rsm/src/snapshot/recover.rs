@@ -149,8 +149,8 @@ impl RecoverJob {
         let mut machine = self.machine.lock();
         drop(waits);
         let (last_command, epoch) = (reader.header().last_command, reader.header().epoch);
-        // Keep storage that covers the snapshot. Unless the storage is stale, its commands after the snapshot are
-        // committed too.
+        // Do not overwrite storage that already has the snapshot's last command. Unless the storage is marked as stale,
+        // any later commands in it are committed too.
         let stale =
             machine.kind() == MachineKind::OnDisk && self.store.distrusts_storage(self.group, self.replica, epoch)?;
         let covered = machine.storage().is_some_and(|s| s.applied >= last_command && !last_command.is_zero());

@@ -52,9 +52,11 @@ enum Source {
 
 /// A state machine captured at one log position, ready to be saved.
 pub struct Prepared {
-    /// If set, the save fails unless this proof shows, by the end of the save, that the state machine writes state.
+    /// If set, the save fails if the state machine has written no state, in this or an earlier save. This detects a
+    /// `save` that is only a stub.
     proof: Option<StateProof>,
-    /// If the snapshot itself has no state, the view that is written and discarded to obtain the proof.
+    /// If the snapshot itself has no state, a view that is written and discarded, only to verify that the state
+    /// machine's `save` is not a stub.
     probe: Option<(Box<dyn SaveView>, StateProof)>,
     source: Source,
     sessions: Vec<u8>,
@@ -118,8 +120,9 @@ impl Prepared {
         }
     }
 
-    /// Makes the save or stream fail unless `proof` shows, by the end, that the state machine writes state. For a
-    /// snapshot without state, a view is written and discarded. `machine` is locked as for [`Prepared::new`].
+    /// Makes the save or stream fail if the state machine has written no state, now or in an earlier save that `proof`
+    /// has recorded. For a snapshot without state, a view is written and discarded. `machine` is locked as for
+    /// [`Prepared::new`].
     ///
     /// # Errors
     /// Fails if the state machine cannot prepare that view.
@@ -140,7 +143,7 @@ impl Prepared {
     /// Continues the change streams in `epoch`, which begins with this snapshot at `index`.
     ///
     /// # Errors
-    /// If the cursors have reached that epoch.
+    /// Fails if the cursor table is already in `epoch` or a later epoch.
     pub fn in_epoch(mut self, epoch: GroupEpoch, index: Index) -> Result<Self, MachineError> {
         let (_, tables) = Lineage::split_off(&self.sessions)?;
         // The descriptor and the lineage stay as they are.

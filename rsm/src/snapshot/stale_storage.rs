@@ -1,8 +1,8 @@
-//! Markers for on-disk state machine storage that belongs to an abandoned history.
+//! Markers for on-disk state machine storage whose contents do not come from the replica's current log.
 //!
-//! Recovery normally skips a snapshot that the storage already covers. Skipping is wrong after an import, or when a
-//! replica joins with storage that another replica left behind, because the storage may hold commands from a different
-//! history.
+//! Recovery normally skips a snapshot whose commands the storage has already applied. Skipping is wrong after an
+//! import, or when a replica joins with storage that another replica left behind, because the storage may contain
+//! commands that are not in the replica's log.
 //!
 //! Invariant: a marker exists from before the replica can see such storage until a full snapshot has durably replaced
 //! that storage. The marker is an empty file in the replica's directory, named after the first epoch to which it
@@ -43,7 +43,7 @@ impl SnapshotStore {
         Ok(names.iter().filter_map(|name| since(name)).any(|since| since <= epoch))
     }
 
-    /// Removes the markers. Call this once the storage durably holds state from the replica's current history.
+    /// Removes the markers. Call this once the storage durably contains state that matches the replica's current log.
     pub fn trust_storage(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
         let dir = self.replica_dir(group, replica);
         let mut names = self.names(&dir)?;

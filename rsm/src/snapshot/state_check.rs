@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub struct StateProof(Arc<AtomicBool>);
 
 impl StateProof {
-    /// Whether state has been seen.
+    /// Whether any save of the state machine has written state.
     pub fn is_given(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }

@@ -102,7 +102,7 @@ impl SnapshotStore {
         }
     }
 
-    /// Whether more may be written.
+    /// Fails if the disk is too full for snapshots.
     pub(crate) fn check_space(&self) -> Result<(), SnapshotError> {
         if self.no_room.load(Ordering::Relaxed) { Err(SnapshotError::NoDiskSpace) } else { Ok(()) }
     }

@@ -560,7 +560,7 @@ fn the_syncs_of_small_snapshots_count_against_the_write_limit() {
     for index in 1..=3 {
         save(&store, index, state(10));
     }
-    // Each save waits until the rate limiter has paid for the earlier saves. A slow machine can only make the test take
-    // longer.
+    // Each save waits until the rate limiter has let enough time pass for the earlier saves. A slow machine can only
+    // make the test take longer.
     assert!(begun.elapsed() > std::time::Duration::from_millis(400), "{:?}", begun.elapsed());
 }

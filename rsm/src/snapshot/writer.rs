@@ -65,7 +65,7 @@ impl OpenFile {
         Self { dest, temp, file, offset: 0, writeback: Writeback::default() }
     }
 
-    /// Begins the export that `spool` holds.
+    /// Creates the export's file, and copies the bytes that `spool` has buffered into it.
     fn from_spool(spool: &Spool, stop: &AtomicBool) -> Result<Self, SnapshotError> {
         let mut file = Self::new(spool.dest.store.begin_export_file(spool.dest.clone())?);
         spool.copy(|bytes| check_stop(stop).and_then(|()| file.append(bytes)))?;
@@ -173,7 +173,7 @@ impl SnapshotWriter {
 }
 
 impl io::Write for SnapshotWriter {
-    /// Takes all bytes, or fails.
+    /// Writes all of `bytes`, or fails.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.failed {
             return Err(io::Error::other(failed_before()));

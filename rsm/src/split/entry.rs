@@ -39,8 +39,8 @@ pub struct SplitBegin {
     pub argument: Bytes,
     /// The child's members: those of the parent, each with its store ID.
     pub members: Membership,
-    /// Distinguishes the split from a split with the same child and index in another history of the parent. Zero if the
-    /// split has no nonce.
+    /// Distinguishes the split from a split with the same child and index that the parent made before or after a
+    /// restore. Zero if the split has no nonce.
     pub nonce: u32,
     /// The leader refuses the entry once the parent's range descriptor has a higher generation.
     pub generation_max: Option<u64>,

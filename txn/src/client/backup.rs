@@ -1,7 +1,7 @@
-//! Reads the entries of a span from a cluster backup. It needs no host.
+//! Reads the entries of a span from a cluster backup. Reading needs no running host.
 //!
-//! A backup has the state that a crash of all clients would leave. So a lock counts as committed exactly if the backup
-//! has the commit record of the lock's transaction.
+//! A backup has the state that a crash of all clients would leave. So the pending write of a locked key counts as
+//! committed if and only if the backup has the commit record of the lock's transaction.
 
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Result};

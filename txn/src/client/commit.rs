@@ -1,7 +1,9 @@
-//! Commits the plan of an attempt: with one command if one range has all its keys, and otherwise in steps.
+//! Commits the writes of a transaction attempt: with one command if one range owns all its keys, and otherwise by a
+//! two-phase commit.
 //!
-//! Invariants: the primary key is locked before any other key. Reads are tested only once all locks are held. Only the
-//! reply to `Decide`, or the record, means committed. An unknown outcome is never taken for an abort.
+//! Invariants: the primary key is locked before any other key. Reads are validated only once all locks are held. Only a
+//! successful reply to `Decide`, or the stored commit record, proves that the transaction has committed. An unknown
+//! outcome is never treated as an abort.
 
 use super::reader::confirm;
 use super::resolve::{abandon, complete, finish};
@@ -15,16 +17,16 @@ use longboat_ranges::{Bytes, Position, Span};
 use std::collections::BTreeMap;
 
 pub(super) enum Outcome {
-    /// The attempt has committed. The value is its position, if the caller asked for it.
+    /// The attempt has committed. The value is the log position of the commit, if the caller asked for it.
     Committed(Option<Position>),
-    /// The attempt has no effect. These locks were in its way.
+    /// The attempt has no effect. The value lists the locks of other transactions that blocked it.
     Conflict(Locks),
 }
 
 /// A transaction that takes locks.
 struct Locking {
     sender: Sender,
-    /// The shortest written key, since every lock has a copy of the primary key.
+    /// The transaction's primary key. The shortest written key is chosen, because every lock stores a copy of it.
     primary: Bytes,
     date: Date,
     /// The written keys, in ascending order.
@@ -32,9 +34,9 @@ struct Locking {
     stamps_of_writes: BTreeMap<Bytes, Vec<Stamp>>,
 }
 
-/// Only a transaction of one key may ask for the position.
+/// Only a single-key transaction may set `reports_position` to learn the log position of its commit.
 pub(super) async fn commit(sender: &Sender, plan: Plan, reports_position: bool) -> Result<Outcome> {
-    // The last read has confirmed all reads.
+    // A read-only transaction has nothing to commit, because its last read has already validated all earlier reads.
     let Some(first) = plan.writes.first() else { return Ok(Outcome::Committed(None)) };
     sender.remaining()?;
     let is_one_key = plan.writes.len() == 1 && plan.stamps.iter().all(|stamp| stamp.key() == Some(&first.key));
@@ -97,7 +99,8 @@ async fn in_steps(sender: Sender, plan: Plan) -> Result<Outcome> {
     locking.unlock(id, result).await
 }
 
-/// No step before `Decide` commits. If a range has lost track of such a step, as in a merge, another attempt is safe.
+/// Maps the error of a step before `Decide` to the attempt's outcome. No such step commits the transaction. So a rerun
+/// is safe even if the step's outcome is unknown, as it can be after a merge of ranges.
 fn before_decision(error: Error) -> Result<Outcome> {
     match error.kind {
         ErrorKind::Conflict => Ok(Outcome::Conflict(Locks::new())),
@@ -107,7 +110,8 @@ fn before_decision(error: Error) -> Result<Outcome> {
 }
 
 impl Locking {
-    /// Locks the keys in the primary key's range. Returns the ID and the other writes, or the locks of a conflict.
+    /// Locks the keys in the primary key's range. Returns the transaction's ID and the writes for other ranges, or,
+    /// after a conflict, the locks that blocked the command.
     async fn lock_primary(&self, writes: Vec<Write>) -> Result<Result<(TxnId, Vec<Write>), Locks>> {
         loop {
             let range = self.sender.range_at(&self.primary).await?;
@@ -123,7 +127,8 @@ impl Locking {
         }
     }
 
-    /// Locks the keys of `writes`, and then tests `stamps`. Returns the locks of a conflict.
+    /// Locks the keys of `writes`, and then validates the reads that `stamps` describe. If locking conflicts, returns
+    /// the blocking locks of other transactions.
     async fn lock_others(&self, id: &TxnId, writes: Vec<Write>, mut stamps: Vec<Stamp>) -> Result<Option<Locks>> {
         let prepare = |part: &[Write]| self.sender.write(self.prepare(Some(id.locked_at), part));
         let mut conflict = None::<Locks>;
@@ -162,7 +167,8 @@ impl Locking {
         }
     }
 
-    /// Sends `Decide`, and leaves the keys that the commit record lists in `others`.
+    /// Sends `Decide`, and sets `others` to the written keys outside the primary key's range, which the commit record
+    /// lists.
     async fn send_decision(&self, id: &TxnId, others: &mut Vec<Bytes>) -> Result<Outcome> {
         let sender = self.sender.with_grace();
         loop {
@@ -185,9 +191,9 @@ impl Locking {
         Outcome::Committed(None)
     }
 
-    /// Drops the locks of a transaction for which no `Decide` can succeed any more, and returns `result`. Only a rerun
-    /// waits until the locks are dropped, because the rerun would meet them. If dropping fails, readers and the sweeper
-    /// drop the locks.
+    /// Drops the locks of a transaction for which no `Decide` can succeed any more, and returns `result`. The call
+    /// waits for the locks' removal only if the transaction will be rerun, because they would block the rerun. If
+    /// dropping fails, readers and the sweeper drop the locks.
     async fn unlock(self, id: TxnId, result: Result<Outcome>) -> Result<Outcome> {
         let command = Finish { id, keys: self.keys, commits: false, is_own: true };
         if result.is_ok() {

@@ -27,7 +27,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Db {
     pub(super) ranges: Ranges<Machine>,
     pub(super) timeout: Duration,
-    /// Counts the pauses after conflicts, so that two pauses at the same time differ.
+    /// Counts the backoffs after conflicts. The count is part of the random seed, so that two backoffs that start at
+    /// the same time differ in length.
     pub(super) pauses: Arc<AtomicU64>,
     #[cfg(feature = "steps")]
     pub(super) hook: Option<super::steps::Hook>,
@@ -125,7 +126,7 @@ impl Db {
         })
     }
 
-    /// Sets a key's value, and lets the key expire after `lifetime`, by the hosts' date.
+    /// Sets a key's value, and lets the key expire after `lifetime`, as measured by the hosts' wall clocks.
     pub fn put_for<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         key: K,
@@ -182,7 +183,8 @@ impl Db {
         self.ranges.create(hosts)
     }
 
-    /// Gives up the keys of lost ranges, which may leave transactions half present. See [`Ranges::fill_gaps`].
+    /// Accepts the loss of the data in lost ranges, so that their keys can be used again. Only some of a committed
+    /// transaction's writes may then remain. See [`Ranges::fill_gaps`].
     pub fn fill_gaps(&self, hosts: impl IntoIterator<Item = HostId>) -> Call<()> {
         self.ranges.fill_gaps(hosts)
     }
@@ -208,7 +210,7 @@ impl Db {
     }
 }
 
-/// A read of one key needs no stamp.
+/// Reads one key without a stamp, because a single read is atomic and needs no later validation.
 async fn read_entry(db: Db, key: Bytes) -> Result<Option<Entry>> {
     limits::check_key(&key)?;
     let sender = Sender::new(db);

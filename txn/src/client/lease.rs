@@ -24,7 +24,8 @@ pub struct Lease {
 }
 
 impl Db {
-    /// Creates `key` with `value`, for `lifetime` by the hosts' date. Returns `None` if the key exists.
+    /// Creates `key` with `value`, which expires after `lifetime` on the hosts' wall clocks. Returns `None` if the key
+    /// exists.
     ///
     /// # Errors
     /// After an unknown outcome, the key may exist without a holder until it expires.
@@ -59,7 +60,7 @@ impl Lease {
         self.token
     }
 
-    /// Lets the lease last for its lifetime from now. Call this a few times per lifetime.
+    /// Extends the lease, so that it expires one full lifetime from now. Call this a few times per lifetime.
     ///
     /// # Errors
     /// [`ErrorKind::LeaseLost`] if the lease has expired or was released.

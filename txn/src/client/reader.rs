@@ -1,6 +1,7 @@
 //! `Reader`: one read of keys or of a span, which may take several queries.
 //!
-//! Invariant: once [`Reader::confirm`] has succeeded, all stamps have held at one instant during the read.
+//! Invariant: once [`Reader::confirm`] has succeeded, there was one instant during the read at which all values that
+//! the transaction has read were current.
 
 use super::resolve::clear;
 use super::scanned::divide;
@@ -17,10 +18,10 @@ pub(super) struct Reader<'a> {
     /// The stamps of the transaction's earlier reads, followed by the stamps of this read. `None` outside a
     /// transaction.
     stamps: Option<Vec<Stamp>>,
-    /// The stamps from this index on were all valid at one moment. That moment is later than the reads of all other
-    /// stamps.
+    /// The stamps from this index on were all valid at one moment. That moment came after all the reads that the stamps
+    /// before this index describe.
     newest: usize,
-    /// The latest date in an answer.
+    /// The latest wall-clock time that any host has reported in its answer to a query.
     today: Option<Date>,
     /// When a transaction's read began, on the client's clock.
     began: Duration,
@@ -32,7 +33,7 @@ impl<'a> Reader<'a> {
         Self { sender, stamps: None, newest: 0, today: None, began: Duration::ZERO }
     }
 
-    /// A reader for a transaction whose earlier reads have left `stamps`.
+    /// A reader for a transaction whose earlier reads are described by `stamps`.
     pub(super) fn stamped(sender: &'a Sender, stamps: Vec<Stamp>) -> Self {
         Self { stamps: Some(stamps), began: sender.now(), ..Self::plain(sender) }
     }
@@ -45,7 +46,8 @@ impl<'a> Reader<'a> {
         self.today
     }
 
-    /// Reads some of the ascending `keys`, and removes them from the list. Returns the heads of the keys that exist.
+    /// Reads some of the ascending `keys`, and removes them from the list. Returns the committed state (`Head`) of each
+    /// key that exists.
     pub(super) async fn some_keys(&mut self, keys: &mut Vec<Bytes>) -> Result<Vec<(Bytes, Head)>> {
         let parts = self.sender.divide(std::mem::take(keys), |key| Span::key(key)).await?;
         let checked = match &parts[..] {
@@ -76,7 +78,7 @@ impl<'a> Reader<'a> {
         self.clear(obstacles).await.map(|()| heads)
     }
 
-    /// Reads up to `rows_max` heads from one end of `span`, and shrinks the span to the keys that remain.
+    /// Reads up to `rows_max` committed entries from one end of `span`, and shrinks the span to the keys that remain.
     pub(super) async fn page(
         &mut self,
         span: &mut Span,
@@ -97,13 +99,14 @@ impl<'a> Reader<'a> {
         Ok(found.heads)
     }
 
-    /// Proves that all stamps have held at one instant, and returns them.
+    /// Verifies that all of the transaction's reads were current at one common instant, and returns their stamps.
     pub(super) async fn confirm(self) -> Result<Vec<Stamp>> {
         let mut stamps = self.stamps.unwrap_or_default();
         confirm(self.sender, &mut stamps, self.newest, None).await.map(|()| stamps)
     }
 
-    /// Makes [`confirm`](Self::confirm) test the newest stamps too.
+    /// Makes [`confirm`](Self::confirm) validate every stamp, including those of the latest query, which it would
+    /// otherwise skip.
     pub(super) fn doubt_all(&mut self) {
         self.newest = self.stamps.as_ref().map_or(0, Vec::len);
     }
@@ -112,8 +115,8 @@ impl<'a> Reader<'a> {
         self.stamps.as_ref().is_some_and(|stamps| !stamps.is_empty())
     }
 
-    /// Returns all stamps if they are all in `range`, so that the next query can test them at its own moment. Otherwise
-    /// returns no stamps.
+    /// Returns all stamps if they are all in `range`, so that the next query can validate them atomically with its own
+    /// read. Otherwise returns no stamps.
     fn stamps_within(&self, range: &Span) -> Vec<Stamp> {
         let stamps = self.stamps.as_ref().filter(|stamps| stamps.iter().all(|stamp| range.covers(&stamp.span())));
         stamps.cloned().unwrap_or_default()
@@ -143,11 +146,13 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Proves that all `stamps` have held at one instant, or fails with a conflict. The stamps from `newest` on have held
-/// at one moment after all other stamps, so the first round need not test them.
+/// Verifies that all reads that `stamps` describe were current at one common instant, or fails with a conflict. The
+/// stamps from index `newest` on were valid together at a moment after all the other reads, so the first round of
+/// validation skips them.
 ///
-/// Ranges answer at different moments. A stamp that has held from its read until its test also held when the round
-/// began. An unsure stamp may not have, so all stamps are then tested again from their new positions.
+/// Ranges answer at different moments. A stamp that stayed valid from its read until its validation was also valid when
+/// the round began. If a key may have been inserted and deleted in between (`is_unsure`), that argument fails. All
+/// stamps are then validated again, from the log positions of their last validation.
 pub(super) async fn confirm(
     sender: &Sender,
     stamps: &mut [Stamp],

@@ -6,7 +6,8 @@ use std::task::{Context, Poll};
 
 /// A call of a [`Db`](crate::Db). `.await` it on any executor, or block with [`Request::wait`].
 ///
-/// The call starts when it is first polled. A dropped call stops, but a commit that has begun goes on.
+/// The call starts when it is first polled. A dropped call stops, but a commit that has already begun continues in the
+/// background.
 #[must_use = "the call does nothing until you use `.await` or `.wait()`"]
 pub struct Request<F>(Pin<Box<F>>);
 

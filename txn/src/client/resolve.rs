@@ -1,8 +1,9 @@
 //! Clears the obstacles that other transactions have left. Waits for their locks or resolves the locks, and deletes
 //! expired keys.
 //!
-//! Invariants: a lock is applied only after its record was seen. A lock is dropped only once the primary key has
-//! neither the lock nor the record. A record is purged only after all its keys have been finished.
+//! Invariants: a lock's pending write is applied only after the transaction's commit record was seen. A lock is
+//! discarded only once the primary key's row has neither the transaction's lock nor its commit record. A commit record
+//! is deleted only after all keys that it lists have been unlocked.
 
 use super::sender::Sender;
 use crate::error::{Error, Result};
@@ -15,13 +16,14 @@ use std::time::Duration;
 
 /// How long a transaction may stay undecided while another client waits for it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a client still waits for a lock that is old by its date, in case the clocks of the hosts differ.
+/// How long a client still waits for a lock whose timestamp says that it has already timed out, in case the clocks of
+/// the hosts differ.
 const OLD_LOCK_WAIT: Duration = Duration::from_millis(50);
-/// The pause between two questions about a transaction is half of the time waited so far, within these bounds.
+/// The pause between two queries of a transaction's status is half of the time waited so far, within these bounds.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Returns once it is worth repeating the request that has met the obstacles.
+/// Resolves the locks and deletes the expired keys that blocked a request. Returns once the request is worth retrying.
 pub(crate) async fn clear(sender: &Sender, obstacles: Obstacles) -> Result<()> {
     let resolved = join_all(obstacles.locks.into_iter().map(|(id, keys)| resolve(sender, id, keys)));
     let resolved = resolved.await.into_iter().collect::<Result<()>>();
@@ -45,9 +47,9 @@ async fn resolve(sender: &Sender, id: TxnId, keys: Vec<Bytes>) -> Result<()> {
                 break abandon(sender, &id).await? == Some(true);
             }
             Status::Undecided { .. } => sender.pause((waited / 2).clamp(PAUSE_MIN, PAUSE_MAX)).await?,
-            // The transaction's client was alive a moment ago, so it will probably finish the locks itself.
+            // The transaction's client was alive a moment ago, so it will probably release its locks itself.
             _ if has_waited => return Ok(()),
-            // The decision has removed the lock of the primary key.
+            // Only the primary key blocked the request, and the commit or abort has already unlocked that key.
             _ if keys == [id.primary.clone()] => return Ok(()),
             Status::Committed => break true,
             Status::Gone => break false,
@@ -58,7 +60,7 @@ async fn resolve(sender: &Sender, id: TxnId, keys: Vec<Bytes>) -> Result<()> {
 }
 
 /// Aborts the transaction unless it has committed, and returns whether it has committed. Returns `None` if the
-/// transaction has ended earlier and has left no record. Its remaining locks may then be dropped, although the
+/// transaction has ended earlier and has left no commit record. Its remaining locks may then be dropped, although the
 /// transaction may have committed.
 pub(super) async fn abandon(sender: &Sender, id: &TxnId) -> Result<Option<bool>> {
     match sender.write(Command::Abandon(Abandon { id: id.clone() })).await? {
@@ -79,7 +81,8 @@ pub(super) async fn finish(sender: &Sender, mut command: Finish) -> Result<()> {
     sender.scatter(keys, |key| Span::key(key), send).await.map(drop)
 }
 
-/// Applies the locks of a committed transaction, and then purges its record. `keys` are all keys of the record.
+/// Applies the pending writes of a committed transaction, and then deletes its commit record. `keys` must be all keys
+/// that the commit record lists.
 pub(crate) async fn complete(sender: &Sender, id: TxnId, keys: Vec<Bytes>, is_own: bool) -> Result<()> {
     finish(sender, Finish { id: id.clone(), keys, commits: true, is_own }).await?;
     sender.write(Command::Purge(Purge { id })).await.map(drop)

@@ -53,7 +53,7 @@ impl Scan {
         Self { page_rows: rows.max(1) as usize, ..self }
     }
 
-    /// The keys that the scan has yet to pass. A new scan of these keys continues this scan.
+    /// The span of keys that the scan has not returned yet. A new scan of these keys continues this scan.
     pub fn remaining(&self) -> Span {
         let fetched = self.fetched.iter().map(|entry| Span::key(&entry.key));
         let rest = Some(self.rest.clone()).filter(|rest| !rest.is_empty());
@@ -75,7 +75,7 @@ impl Scan {
             let before = self.rest.clone();
             let heads = Reader::plain(&sender).page(&mut self.rest, self.is_reverse, self.page_rows).await?;
             self.fetched.extend(heads.into_iter().map(|(key, head)| Entry::stored(key, head)));
-            // Any number of empty ranges may come before the next entry.
+            // Progress restarts the timeout, because any number of empty ranges may come before the next entry.
             if self.rest != before {
                 sender = sender.renewed();
             }

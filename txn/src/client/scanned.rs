@@ -15,7 +15,7 @@ pub(super) struct Scanned {
 }
 
 impl Scanned {
-    /// Records that `heads` are all heads of `span`.
+    /// Caches `heads` as the complete list of committed entries in `span`.
     pub(super) fn add(&mut self, span: Span, heads: Vec<(Bytes, Head)>) {
         let reaches = |one: &Span, other: &Span| one.end().is_none_or(|end| other.start() <= end);
         let touching = self.spans.extract_if(.., |known| reaches(known, &span) && reaches(&span, known));
@@ -24,8 +24,8 @@ impl Scanned {
         self.heads.extend(heads);
     }
 
-    /// Like [`Reader::page`](super::reader::Reader::page), without the heads that are not `wanted`. Returns `None` if
-    /// no scan has seen the keys at that end of `span`.
+    /// Like [`Reader::page`](super::reader::Reader::page), but reads from this cache, and omits the keys that `wanted`
+    /// rejects. Returns `None` if no scan has seen the keys at that end of `span`.
     pub(super) fn page(
         &self,
         span: &mut Span,
@@ -46,8 +46,8 @@ impl Scanned {
     }
 }
 
-/// Divides all keys where a page of `part` has ended: at `boundary`, or else at the end of `part`. Returns the keys
-/// that the walk has passed, and the keys that it has yet to pass.
+/// Splits the whole key space at the point where a page of `part` has ended: at `boundary`, or else at the end of
+/// `part`. Returns the span behind the scan, and the span ahead of it.
 pub(super) fn divide(part: &Span, boundary: Option<&[u8]>, is_reverse: bool) -> (Span, Span) {
     match boundary.or(if is_reverse { Some(part.start()) } else { part.end() }) {
         Some(edge) if is_reverse => (Span::from(edge..), Span::from(..edge)),

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use longboat_ranges::{Bytes, Ranges, Span};
 use std::time::Duration;
 
-/// The least time for a step whose timeout would leave an outcome unknown, or locks behind.
+/// The minimum timeout for a commit step that, if it timed out, would leave the outcome unknown or leave keys locked.
 const GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -20,17 +20,18 @@ pub(crate) struct Sender {
 }
 
 impl Sender {
-    /// Starts the handle's timeout.
+    /// Creates a sender whose deadline is the handle's timeout from now.
     pub(crate) fn new(db: Db) -> Self {
         Self { deadline: db.ranges.now().saturating_add(db.timeout), db }
     }
 
-    /// A sender with the whole timeout, for work that outlives the call.
+    /// A sender whose timeout starts afresh, for work that outlives the call.
     pub(super) fn renewed(&self) -> Self {
         Self::new(self.db.clone())
     }
 
-    /// A sender that has at least [`GRACE`], or the handle's timeout if that is shorter.
+    /// A sender whose deadline is extended, if necessary, to [`GRACE`] from now, or to the handle's timeout from now if
+    /// that is sooner.
     pub(super) fn with_grace(&self) -> Self {
         Self { deadline: self.deadline.max(self.now() + GRACE.min(self.db.timeout)), db: self.db.clone() }
     }
@@ -79,7 +80,7 @@ impl Sender {
         unless_split(call.await)
     }
 
-    /// The date of a host that has `key`.
+    /// Reads the wall-clock time of a host that has a replica of `key`.
     pub(super) async fn date(&self, key: Bytes) -> Result<Date> {
         match self.read(Query::Date(key)).await? {
             Some(Answer::Date(date)) => Ok(date),
@@ -99,7 +100,8 @@ impl Sender {
 
     /// Groups `items` by the ranges that probably have them. The items must ascend by their first keys.
     ///
-    /// Only a stamp can span ranges. Such a stamp is a conflict, because the stamp cannot be tested any more.
+    /// The only item that can cross a range boundary is the stamp of a scan. The call then fails with a conflict,
+    /// because no single range can validate that stamp.
     pub(super) async fn divide<T>(&self, items: Vec<T>, span_of: impl Fn(&T) -> Span) -> Result<Vec<Vec<T>>> {
         if items.len() == 1 {
             return Ok(vec![items]);

@@ -41,7 +41,7 @@ pub trait Home {
 pub struct Leftovers {
     /// The locked keys.
     pub locks: usize,
-    /// The records of commits.
+    /// The number of commit records.
     pub records: usize,
     /// The keys that have a deadline.
     pub deadlines: usize,
@@ -66,7 +66,7 @@ pub fn before_each<F: Future<Output = ()> + Send + 'static>(
     Db { hook: Some(Arc::new(move |step, span| Box::pin(hook(step, span)))), ..db.clone() }
 }
 
-/// Counts the leftovers in `span`, without resolving any.
+/// Counts the locks, commit records and expiry deadlines in `span`, without cleaning any of them up.
 pub async fn leftovers(db: &Db, span: Span) -> Result<Leftovers> {
     let mut scan = db.ranges.scan(span);
     let mut leftovers = Leftovers::default();

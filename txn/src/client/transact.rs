@@ -12,11 +12,13 @@ use longboat_ranges::Position;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The longest pause after the first conflict is the time of the attempt, but at least this minimum.
+/// After the first conflict, the upper bound of the random backoff is the duration of the failed attempt, but at least
+/// this value.
 const BACKOFF_MIN: Duration = Duration::from_micros(500);
-/// The longest pause doubles this many times, but never exceeds [`BACKOFF_MAX`].
+/// The upper bound of the backoff doubles with each conflict, up to this many times, but never exceeds [`BACKOFF_MAX`].
 const DOUBLINGS_MAX: u32 = 5;
-/// An attempt that has failed in a read has hindered no other transaction, and needs many tries to meet a quiet moment.
+/// The backoff doubles only this often after a conflict during a read. Such an attempt has blocked no other
+/// transaction, and may need many tries to find a moment without concurrent writes.
 const READ_DOUBLINGS_MAX: u32 = 1;
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
@@ -50,7 +52,8 @@ pub(super) async fn transact<T, E: From<Error>, F: Future<Output = Result<T, E>>
     }
 }
 
-/// Waits for the locks, and then for a random time, so that the same transactions do not meet again.
+/// Waits for the blocking `locks` to be released, and then for a random time, so that the same transactions do not
+/// conflict again.
 async fn back_off(sender: &Sender, locks: Locks, attempt: Duration, doublings: u32) -> Result<()> {
     clear(sender, Obstacles { locks, expired: Vec::new() }).await?;
     let longest = BACKOFF_MAX.min(attempt.max(BACKOFF_MIN) * (1 << doublings));

@@ -18,11 +18,11 @@ use std::time::{Duration, SystemTime};
 
 /// One attempt of a transaction, which [`Db::transact`](crate::Db::transact) passes to its closure.
 ///
-/// Reads see the attempt's own writes, even if their deadlines have passed. Apart from these writes, all reads together
-/// see one state that has existed, even in an attempt that is rerun.
+/// Reads see the attempt's own writes, even if the written keys have already expired. Apart from these writes, all
+/// reads together see one state that has existed, even in an attempt that is rerun.
 ///
-/// Writes stay in memory until the closure returns. A write that exceeds a
-/// [limit](crate::limits) makes the transaction fail then.
+/// Writes stay in memory until the closure returns. A write that exceeds a [limit](crate::limits) makes the transaction
+/// fail when the closure returns.
 ///
 /// Pass the errors of reads on with `?`. A write panics if the closure has already returned.
 #[derive(Clone)]
@@ -30,7 +30,7 @@ pub struct Tx(Arc<Attempt>);
 
 struct Attempt {
     sender: Sender,
-    /// The earlier attempts of the transaction.
+    /// The number of the transaction's earlier attempts, each of which ended in a conflict.
     conflicts: u32,
     workspace: Mutex<Workspace>,
 }
@@ -40,7 +40,8 @@ impl Tx {
         Self(Arc::new(Attempt { sender, conflicts, workspace: Mutex::default() }))
     }
 
-    /// Ends the attempt. If it `commits`, what it has read must not have expired meanwhile.
+    /// Ends the attempt. If it `commits` writes, the call first deletes the keys that have expired since they were
+    /// read, so that the commit conflicts.
     pub(super) async fn end(&self, commits: bool) -> Result<Plan> {
         let now = self.0.sender.now();
         let overdue = self.workspace().overdue(now);
@@ -94,7 +95,7 @@ impl Tx {
         self.put_until(key, value, None);
     }
 
-    /// Sets a key's value, and when the key expires. The deadline is by the hosts' date, so compute it from
+    /// Sets a key's value, and when the key expires. The deadline refers to the hosts' wall clocks, so compute it from
     /// [`now`](Self::now), or pass on an [`Entry::expires_at`].
     pub fn put_until(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, deadline: impl Into<Option<SystemTime>>) {
         self.set(copy(key), copy(value), deadline.into().map(Date::of));
@@ -113,7 +114,8 @@ impl Tx {
         self.workspace().write(copy(key), None);
     }
 
-    /// Returns the date of a host, by which keys expire. The call sends nothing if the attempt has read a key.
+    /// Returns the time on a host's wall clock, against which expiry deadlines are checked. The call sends nothing if
+    /// the attempt has read a key.
     pub async fn now(&self) -> Result<SystemTime> {
         let key = self.workspace().some_key();
         self.date(key).await.map(Date::system_time)
@@ -153,7 +155,7 @@ impl Tx {
         Ok(keys.into_iter().map(entry).collect())
     }
 
-    /// Returns the heads of the ascending `keys`, and the index of the read's first stamp.
+    /// Returns the committed state of the `keys`, which must be sorted, and the index of the read's first stamp.
     async fn read_stored(&self, mut keys: Vec<Bytes>) -> Result<(BTreeMap<Bytes, Head>, usize)> {
         let stamps = self.workspace().begin_read(&keys)?;
         let earlier = stamps.len();
@@ -201,13 +203,15 @@ impl Tx {
         Ok(entries)
     }
 
-    /// Confirms a read, and keeps its stamps. Returns the index of its first stamp.
+    /// Validates a read together with all earlier reads, and stores its stamps in the workspace. Returns the index of
+    /// its first stamp.
     async fn end_read(&self, earlier: usize, mut reader: Reader<'_>) -> Result<usize> {
         let sender = &self.0.sender;
         if let Some(today) = reader.today() {
             self.workspace().learn_date(today, reader.began(), sender.now());
         }
-        // This read may have missed a key that has expired. A key with the same deadline must then be gone too.
+        // This read may have found a key absent because the key has expired. For a consistent view, a key with the same
+        // deadline that was read earlier must then be deleted too.
         let overdue = self.workspace().overdue(sender.now());
         if !overdue.is_empty() {
             Box::pin(self.expire(overdue)).await?;
@@ -220,7 +224,8 @@ impl Tx {
         confirm(sender, &mut all, count, None).await.map(|()| count - added)
     }
 
-    /// Reads the keys of `overdue` outside the attempt. That deletes the keys that have expired, so their stamps fail.
+    /// Reads the keys of `overdue` outside the attempt. That deletes the keys that have expired, so the attempt's
+    /// earlier reads of them fail validation.
     async fn expire(&self, overdue: Vec<(Date, Bytes)>) -> Result<()> {
         let mut keys = Vec::from_iter(BTreeSet::from_iter(overdue.iter().map(|(_, key)| key.clone())));
         let mut reader = Reader::plain(&self.0.sender);
@@ -232,7 +237,8 @@ impl Tx {
         Ok(())
     }
 
-    /// The date of the last answer, or else of a host that has `key`.
+    /// A host's wall-clock time, extrapolated from the last answer to a query, or else requested from a host that has
+    /// `key`.
     async fn date(&self, key: Bytes) -> Result<Date> {
         let sender = &self.0.sender;
         let known = self.workspace().date(sender.now());
@@ -269,7 +275,7 @@ fn covered(span: &Span, rest: &Span, is_reverse: bool) -> Span {
     }
 }
 
-/// Lays the attempt's writes over the heads of a page.
+/// Merges the attempt's uncommitted writes into a page of committed entries.
 fn overlay(workspace: &Workspace, heads: &[(Bytes, Head)], covered: &Span, is_reverse: bool) -> Vec<Entry> {
     let stored = heads.iter().filter(|(key, _)| workspace.written(key).is_none());
     let mut entries = Vec::from_iter(stored.map(|(key, head)| Entry::stored(key.clone(), head.clone())));

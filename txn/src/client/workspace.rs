@@ -19,7 +19,7 @@ pub(super) struct Workspace {
     writes: BTreeMap<Bytes, Option<Value>>,
     stamps: Vec<Stamp>,
     scanned: Scanned,
-    /// The keys that the attempt has read and that expire, each after its deadline.
+    /// The keys that the attempt has read and that have an expiry deadline, ordered by that deadline.
     deadlines: BTreeSet<(Date, Bytes)>,
     date: Option<KnownDate>,
     usage: Usage,
@@ -27,7 +27,7 @@ pub(super) struct Workspace {
     has_ended: bool,
 }
 
-/// A date that a host had between two times of the client's clock.
+/// A reading of a host's wall clock, taken between `asked_at` and `learned_at` on the client's clock.
 #[derive(Clone, Copy)]
 struct KnownDate {
     date: Date,
@@ -101,7 +101,8 @@ impl Workspace {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Counts a read of `keys`, or of a span without keys, and returns the stamps of the earlier reads.
+    /// Charges a read of `keys` (empty for a scan) to the attempt's limits, and returns the stamps of the earlier
+    /// reads.
     pub(super) fn begin_read(&mut self, keys: &[Bytes]) -> Result<Vec<Stamp>> {
         self.check_is_live()?;
         keys.iter().try_for_each(|key| limits::check_key(key))?;
@@ -111,7 +112,7 @@ impl Workspace {
         self.check_limits().map(|()| self.stamps.clone())
     }
 
-    /// Counts what a query has returned.
+    /// Charges the entries that a query has returned to the attempt's limits, and notes their expiry deadlines.
     pub(super) fn count(&mut self, heads: &[(Bytes, Head)], is_scan: bool) -> Result<()> {
         self.note_deadlines(heads);
         self.usage.read_rows += if is_scan { heads.len() } else { 0 };
@@ -119,8 +120,8 @@ impl Workspace {
         self.check_limits()
     }
 
-    /// Takes the stamps of a confirmed read. The first `earlier` stamps were known when the read began. If another read
-    /// has ended meanwhile, returns all stamps, which must then be confirmed together.
+    /// Stores the stamps of a read that has been validated. The first `earlier` stamps were known when the read began.
+    /// If another read has ended meanwhile, returns all stamps, which must then be confirmed together.
     pub(super) fn end_read(&mut self, earlier: usize, mut stamps: Vec<Stamp>) -> Result<Option<Vec<Stamp>>> {
         self.check_is_live()?;
         let scans = stamps[earlier..].iter().filter(|stamp| stamp.key().is_none());
@@ -147,7 +148,7 @@ impl Workspace {
         self.scanned.page(span, is_reverse, rows_max, |key| !self.writes.contains_key(key))
     }
 
-    /// Keeps the pages of a confirmed scan.
+    /// Caches the pages of a validated scan, so that later scans need not read them again.
     pub(super) fn note_scanned(&mut self, pages: Vec<(Span, Vec<(Bytes, Head)>)>) {
         pages.into_iter().for_each(|(span, heads)| self.scanned.add(span, heads));
     }
@@ -162,7 +163,7 @@ impl Workspace {
         self.deadlines.iter().take_while(|(deadline, _)| Some(*deadline) <= latest).cloned().collect()
     }
 
-    /// Replaces the `overdue` deadlines by the deadlines of the `heads` that their keys have now.
+    /// Replaces the `overdue` deadlines with the current deadlines of the same keys, which were just reread as `heads`.
     pub(super) fn update_deadlines(&mut self, overdue: &[(Date, Bytes)], heads: &[(Bytes, Head)]) {
         for deadline in overdue {
             self.deadlines.remove(deadline);
@@ -174,7 +175,7 @@ impl Workspace {
         self.date = Some(KnownDate { date, asked_at, learned_at });
     }
 
-    /// The earliest date that the host can have now.
+    /// A lower bound of the current time on the host's wall clock.
     pub(super) fn date(&self, now: Duration) -> Option<Date> {
         self.date.map(|known| known.date.plus(now.saturating_sub(known.learned_at)))
     }

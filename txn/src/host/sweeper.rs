@@ -1,7 +1,8 @@
-//! Clears the abandoned locks, the abandoned records and the expired keys that no reader meets.
+//! Clears the abandoned locks, the abandoned commit records and the expired keys that no reader comes across.
 //!
 //! Each host sweeps the ranges that it leads, a page of each range in turn. The host begins a pass over a range only if
-//! the range has changed or has something due. No read depends on the sweeper.
+//! the range has changed or if an earlier pass has scheduled another, as for a key that expires later. No read depends
+//! on the sweeper.
 
 use crate::client::Db;
 use crate::client::resolve::{clear, complete};
@@ -21,15 +22,15 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the sweeper waits after a failure before it sweeps the range again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// The longest wait before a range with a future deadline is swept again, in case the date has jumped.
+/// The longest wait before a range with a future deadline is swept again, in case the wall clock has jumped.
 const DUE_DELAY_MAX: Duration = Duration::from_secs(3600);
 /// The pause after a page is the sum of these pauses, so a host sweeps at most 100 pages, 5,000 rows or 2 MiB per
 /// second.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);
 const ROW_PAUSE: Duration = Duration::from_micros(200);
 const MIB_PAUSE: Duration = Duration::from_millis(500);
-/// A cleared row waives the pause for this many rows. So the sweeper keeps up with any rate of expiry, once about a
-/// fifth of the rows have expired.
+/// Each row that is cleaned up cancels the pause that visiting this many rows would cause. So the sweeper keeps up with
+/// any rate of expiry, once about a fifth of the rows have expired.
 const ROWS_PER_CLEARED_ROW: usize = 5;
 
 /// The last pass over a range.

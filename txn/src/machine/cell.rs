@@ -1,16 +1,17 @@
 //! `Cell`: the row of a key. The row's key is the application's key.
 //!
-//! Invariants: an empty cell has no row. Every deletion of a head raises the mark. A cell stays below the largest value
-//! of a row: it has two values, one key, and [`RECORDS_BYTES_MAX`].
+//! Invariants: an empty cell has no row. Deleting a committed value always calls `Rows::raise_mark`, so that readers
+//! can detect the deletion. A cell stays below the size limit of a row, because it contains at most two values, one
+//! key, and [`RECORDS_BYTES_MAX`] of commit records.
 
 use super::Date;
 use longboat_ranges::{Abort, Bytes, Position, Rows};
 use serde::{Deserialize, Serialize};
 
-/// The maximum size of a cell's records. The largest record fits alone. Replicas use this limit to decide a command's
-/// outcome, so it must never change.
+/// The maximum total size of a cell's commit records. Even the largest possible record fits if it is the only one.
+/// Replicas use this limit to decide a command's outcome, so it must never change.
 const RECORDS_BYTES_MAX: usize = 3 << 19;
-/// The bytes that a record and each of its keys count for, in addition to the bytes of the keys.
+/// The fixed overhead of a commit record and of each key that it lists, as charged to the size limit.
 const RECORD_BYTES: usize = 40;
 const RECORD_KEY_BYTES: usize = 2;
 
@@ -18,8 +19,8 @@ const RECORD_KEY_BYTES: usize = 2;
 pub(crate) struct Cell {
     pub(crate) head: Option<Head>,
     pub(crate) lock: Option<Lock>,
-    /// The records of the commits whose primary key is this key. A record stays while other keys may still have the
-    /// transaction's locks.
+    /// The commit records of the transactions whose primary key is this key. A record stays while other keys may still
+    /// have the transaction's locks.
     records: Vec<Record>,
 }
 
@@ -37,7 +38,7 @@ pub(crate) struct Value {
     pub(crate) deadline: Option<Date>,
 }
 
-/// A write that waits for the decision at its transaction's primary key.
+/// A lock on a key, with the write that stays pending until the transaction commits or aborts at its primary key.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lock {
     pub(crate) id: TxnId,
@@ -46,7 +47,8 @@ pub(crate) struct Lock {
     pub(crate) value: Option<Value>,
 }
 
-/// Names a transaction that takes locks. A key's positions only rise, so no ID is ever repeated.
+/// Names a transaction that takes locks. The log positions of the commands for a key only increase, so no ID is ever
+/// repeated.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct TxnId {
     pub(crate) primary: Bytes,
@@ -102,12 +104,13 @@ impl Cell {
         self.head.as_ref().map_or(0, |head| head.value.bytes.len())
     }
 
-    /// Replaces the head, or deletes it.
+    /// Replaces the key's committed value, or deletes it if `value` is `None`.
     pub(super) fn set(&mut self, rows: &mut Rows<'_>, value: Option<Value>) -> Result<(), Abort> {
         let version = rows.position()?;
         match (value, self.head.take()) {
             (Some(value), old) => {
-                // A command cannot tell whether a deadline has passed. So only a renewal continues a lease.
+                // A command has no clock, so it cannot tell whether the old value has expired. So a key with a deadline
+                // keeps its `created` version only if the same value is written again, as in the renewal of a lease.
                 let continued = old.filter(|old| old.value.deadline.is_none() || old.value.bytes == value.bytes);
                 self.head = Some(Head { value, version, created: continued.map_or(version, |old| old.created) });
             }

@@ -1,4 +1,4 @@
-//! `Date`: a host's date, as rows and messages keep it.
+//! `Date`: a host's wall-clock time, in the form that rows and messages store.
 //!
 //! Dates decide when a key expires and when a lock counts as abandoned. No commit depends on them.
 

@@ -4,7 +4,7 @@
 //! The machine is private, so no plain handle or watch reaches the key space. The machine must not depend on the module
 //! `client`.
 //!
-//! Logs, rows and replies keep these types, so change these types only by adding variants.
+//! These types are serialized in logs, rows and replies, so change these types only by adding variants.
 
 mod cell;
 pub(crate) mod commands;

@@ -17,7 +17,8 @@ pub(crate) enum Stamp {
         at: Position,
         heads: usize,
     },
-    /// The key exists since this position, whatever its value. So the renewal of a lease conflicts with nothing.
+    /// Requires only that the key has existed since the log position `created`, whatever its value. So renewing a lease
+    /// does not conflict with the transactions that require the lease.
     Life {
         key: Bytes,
         created: Position,
@@ -48,21 +49,21 @@ impl Stamp {
         }
     }
 
-    /// Moves the stamp to a position at which it has held.
+    /// Advances the stamp to a log position at which it was found to be still valid.
     pub(crate) fn refresh(&mut self, held_at: Position) {
         if let Self::Key { at, .. } | Self::Span { at, .. } = self {
             *at = held_at;
         }
     }
 
-    /// Whether a key may have been inserted and deleted again since the read. The stamp then holds, but it may not have
-    /// held all the time.
+    /// Whether a key may have been inserted and deleted again since the read. The stamp is then valid now, but may have
+    /// been invalid in between.
     pub(super) fn is_unsure(&self, mark: Position) -> bool {
         matches!(self, Self::Key { at, exists: false, .. } | Self::Span { at, .. } if mark > *at)
     }
 
-    /// Whether all `stamps` hold at the position `now` of the rows. The locks of `own` do not count. `loaded` returns
-    /// the cells that the caller has already read.
+    /// Whether all `stamps` are still valid at `now`, the range's current log position. The locks of the transaction
+    /// `own` are ignored. `loaded` returns the cells that the caller has already read.
     pub(super) fn all_hold<'a>(
         stamps: &[Self],
         rows: &Rows<'_>,
@@ -89,7 +90,7 @@ impl Stamp {
         Ok(true)
     }
 
-    /// Returns `None` if the stamp does not accept some cell of `span`.
+    /// Counts the committed values in `span`. Returns `None` if some key is locked or was written after the read.
     fn count_heads(&self, rows: &Rows<'_>, span: &Span, own: Option<&TxnId>) -> Result<Option<usize>, Abort> {
         let mut heads = 0;
         for row in rows.scan(span) {
@@ -102,7 +103,7 @@ impl Stamp {
         Ok(Some(heads))
     }
 
-    /// Whether the cell of one of the stamp's keys is free and unchanged.
+    /// Whether the cell of one of the stamp's keys is unchanged since the read, and not locked by another transaction.
     fn accepts(&self, cell: &Cell, own: Option<&TxnId>) -> bool {
         let is_unchanged = match (self, &cell.head) {
             (Self::Key { at, exists, .. }, Some(head)) => *exists && head.version <= *at,

@@ -1,7 +1,7 @@
 //! Calls with many items. A call divides its items among the ranges, and sends each range's *share* in a separate task.
 //!
-//! Invariants: items whose spans overlap are in the same share, in their order. An item is divided again only if it was
-//! not sent, or its range has reported that it did not run.
+//! Invariants: items whose spans overlap are in the same share, in their order. An item is reassigned to another
+//! range's share only if it was not sent, or its range has reported that it did not run.
 
 mod outcomes;
 mod series;
@@ -121,8 +121,8 @@ impl<M: RangeMachine> Ranges<M> {
                         Err(error) => {
                             let mut failed = 1;
                             if error.kind != ErrorKind::TooLarge {
-                                // The search has cached the next ranges that any host has. Another search would fail
-                                // for every key before those ranges.
+                                // The failed search has cached the next ranges that exist on any host. A search for a
+                                // key before those ranges would fail too, so all such items fail now.
                                 let next = self.router.cached_start_after(items[0].span.start());
                                 failed = items.partition_point(|item| {
                                     next.as_ref().is_none_or(|next| item.span.start() < &next[..])

@@ -1,5 +1,5 @@
-//! Sends overlapping commands together to a range that takes only single commands. Each command has its own log entry,
-//! and the commands' session keeps them in order.
+//! Sends overlapping commands together to a range that accepts only one command per log entry. Each command has its own
+//! log entry, and the commands' session keeps them in order.
 //!
 //! Invariant: a command that has not run is sent again only if no later command that overlaps it can have run.
 
@@ -12,7 +12,7 @@ use crate::model::message::{Reply, Target};
 use longboat::{ClientError, Postcard};
 use std::collections::{BTreeSet, VecDeque};
 
-/// The feature level at which hosts take a series.
+/// The feature level from which hosts accept a series of commands in one request.
 const SERIES_LEVEL: u32 = 5;
 /// The limits of a series.
 const COMMANDS_MAX: usize = 64;

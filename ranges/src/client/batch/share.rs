@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// The maximum size of a message with several items. A range takes no other request while it runs a message.
+/// The maximum size of a message with several items. A range handles no other request while it runs the items of a
+/// message.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 /// The expected size of a full reply to queries: a megabyte, plus the answer that crosses that limit.
 const REPLY_BYTES: usize = 2 << 20;
@@ -27,8 +28,9 @@ const REPLY_BYTES: usize = 2 << 20;
 const WAVE_ITEMS_MAX: usize = 1_024;
 const WRITE_MESSAGES_MAX: usize = 16;
 const READ_MESSAGES_MAX: usize = 8;
-/// The time that a wave should take. A replica cannot stop by the clock, so the sender begins with [`WRITES_MAX`]
-/// commands. The duration of each wave then decides the size of the next wave.
+/// The time that a wave should take. A replica cannot cut a slow message short, because applying must be deterministic.
+/// So the first wave has only [`WRITES_MAX`] commands. The duration of each wave then decides the size of the next
+/// wave.
 const WAVE_TIME: Duration = Duration::from_millis(500);
 /// A wave or message has at most this many times the items of its predecessor, since later items may be slower.
 const GROWTH_MAX: usize = 4;
@@ -95,7 +97,7 @@ impl<M: RangeMachine> Share<M> {
         answered_bytes: Arc<AtomicUsize>,
     ) -> Self {
         let rpc = &ranges.router.rpc;
-        // Checking for a watch here only avoids a refusal by the range.
+        // This check is only an optimization: a range with a watch would itself refuse a message of several commands.
         let is_watched =
             || rpc.local().and_then(|host| host.group(group)?.cursors()).is_some_and(|all| !all.is_empty());
         let items_max = match access {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// The most cached routes. A further route empties the cache.
+/// The most cached routes. Adding a route beyond this limit clears the whole cache.
 const ROUTES_MAX: usize = 256 << 10;
 
 /// A group, and the keys that it had at some time.
@@ -107,7 +107,7 @@ impl Cache {
         }
     }
 
-    /// Doubts that `group` has `target`, unless that route was learned after `asked_at`.
+    /// Marks the route from `target` to `group` as possibly outdated, unless that route was learned after `asked_at`.
     pub(super) fn doubt(&mut self, target: &Target, group: GroupId, asked_at: Time) {
         if let Some(entry) = self.start_of(target, group, asked_at).and_then(|start| self.0.get_mut(&start)) {
             entry.is_doubted = true;

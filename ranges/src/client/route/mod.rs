@@ -3,7 +3,7 @@
 //! On a cache miss the router asks all hosts at once, so no request depends on the catalog or on another range.
 //!
 //! The client of `longboat-cluster` decides when to repeat a request within a group. This module only chooses the group
-//! again, after a refusal or once no replica has begun to work on the request.
+//! again, after a refusal or if no replica has begun to work on the request in time.
 //!
 //! Invariant: a command that may have been applied goes to no other group, and is never sent again from here.
 
@@ -45,7 +45,7 @@ pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// lasts.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
-/// The least time for which a paused request asks the hosts for a new owner.
+/// The minimum timeout for asking the hosts whether another group now owns the keys of a paused range.
 const NEW_OWNER_TIMEOUT_MIN: Duration = Duration::from_millis(20);
 /// An attempt is *brief* if it has less than this time, and less than half of the call's time. A brief attempt may fail
 /// merely for lack of time.
@@ -119,7 +119,7 @@ impl<'a> Deadline<'a> {
         if error.kind != ErrorKind::Timeout {
             return Err(error);
         }
-        // `close` waits for the requests on step workers.
+        // Stop retrying when the host closes, because `close` waits for the requests that run on step workers.
         if self.rpc.is_closing() {
             return Err(Error::closed().after_effects(error.may_have_applied));
         }
@@ -242,8 +242,9 @@ impl Router {
         self.shared.cache.read().start_after(key).cloned()
     }
 
-    /// Pauses, and then checks whether another group has taken over from a frozen or checking group. A silent host
-    /// delays the check only briefly, since the paused group will eventually name the new owner itself.
+    /// Pauses, and then checks whether another group has taken over from a group that is frozen for a merge, or is
+    /// checking that it still owns its keys. A silent host delays the check only briefly, since the paused group will
+    /// eventually name the new owner itself.
     async fn wait_for_paused(
         &self,
         target: &Target,
@@ -270,8 +271,8 @@ impl Router {
         Ok(())
     }
 
-    /// Whether the group may be taking only deletions. Only its leader's host matters, because the leadership would
-    /// have moved if any member had space.
+    /// Whether the group may be so low on disk space that it accepts only deletions. Only its leader's host matters,
+    /// because the leadership would have moved if any member had space.
     pub(crate) fn may_lack_space(&self, group: GroupId) -> bool {
         let replica = self.rpc.local().and_then(|host| host.group(group));
         match replica.as_ref().and_then(|it| Some((&it.host, it.membership().host_of(it.leader()?.1)?))) {

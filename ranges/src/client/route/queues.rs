@@ -14,9 +14,9 @@ use std::time::Duration;
 /// What requests wait for.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) enum Obstacle {
-    /// No route is known for these keys. A search for one key brings the routes around it.
+    /// No route is known for these keys. A search for one key also finds the routes of the neighbouring ranges.
     Unknown(Span),
-    /// The group is frozen, or checks its keys.
+    /// The group is frozen for a merge, or is checking that it still owns its keys.
     Paused(GroupId),
 }
 
@@ -51,7 +51,8 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Whether the request is among the few requests that keep trying. Takes a free place if there is any.
+    /// Whether the request is among the few requests that keep trying. If not, it becomes one of them if a retry slot
+    /// is free.
     pub(super) fn has_place(&mut self) -> bool {
         self.place = self.place.take().or_else(|| self.retries.place());
         self.place.is_some()

@@ -1,4 +1,5 @@
-//! `Batches`: gathers the parts of all subscriptions that go the same way, so that they share calls.
+//! `Batches`: gathers the parts of all subscriptions that have the same destination, so that one call can carry many
+//! parts.
 //!
 //! Invariant: only a task owns the items, so a closing host or connection drops them.
 

@@ -1,7 +1,9 @@
-//! Moves each part between two calls: [`Open`] finds a replica for the part, and [`Poll`] follows that replica.
+//! Drives each part (sub-span) of a subscription with two calls: [`Open`] finds a replica for the part, and [`Poll`]
+//! follows that replica.
 //!
-//! Invariants: a part's place in a ring advances only when the notices up to that place are added. A part that has lost
-//! its place is reported as changed, after it has a new place.
+//! Invariants: a part's position in its replica's ring buffer of writes advances only when the notices up to that
+//! position are added to the inbox. If a part loses its position, all its keys are reported as changed once it has a
+//! new position.
 
 use super::batches::Batches;
 use super::part::Part;
@@ -15,7 +17,7 @@ use longboat_raft::Time;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Idle polls end at multiples of this time. Their parts thus return together, and share the next poll.
+/// Idle polls end at multiples of this time. So they end together, and their parts can be combined into the next poll.
 const POLL_PERIOD: Duration = Duration::from_secs(2);
 /// The time that a call may take, in addition to the wait of a poll.
 const CALL_TIMEOUT: Duration = BARRIER_TIMEOUT.saturating_add(Duration::from_secs(1));
@@ -37,7 +39,7 @@ pub(crate) struct Followers {
     polls: Arc<Batches<(HostId, bool), Place>>,
 }
 
-/// Finds replicas for parts that have no place.
+/// Schedules a search for replicas, for the parts of subscriptions that currently follow no replica.
 pub(super) fn open_soon(router: &Arc<Router>, parts: Vec<Part>, is_retry: bool) {
     let now = router.rpc.now();
     let lost = parts.iter().map(|part| part.time_lost(now)).min().unwrap_or_default();
@@ -53,7 +55,7 @@ fn poll_soon(router: &Arc<Router>, host: HostId, is_busy: bool, parts: Vec<(Part
     router.followers().polls.add(&router.rpc, (host, is_busy), parts, pause, send);
 }
 
-/// Asks all hosts at once. Each key stays with the first host that offers it.
+/// Asks all hosts at once. Each key is then polled at the first host that offers to report its changes.
 async fn open(router: Arc<Router>, parts: Vec<(Part, ())>) {
     let rpc = &router.rpc;
     let spans = parts.iter().map(|(part, ())| part.span().clone()).collect();

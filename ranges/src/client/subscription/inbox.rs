@@ -1,6 +1,7 @@
 //! `Inbox`: what a subscription has yet to yield.
 //!
-//! Invariants: the inbox has a bounded size, and every notice that was added stays covered until it is taken.
+//! Invariants: the inbox has a bounded size, and the keys of every added notice remain within some queued notice until
+//! the subscriber takes it.
 
 use super::protocol::weight;
 use crate::model::error::{Error, Result};

@@ -78,7 +78,7 @@ impl<M: RangeMachine> Ranges<M> {
         self.follow(span).await
     }
 
-    /// Returns once all keys of `span` have a place at some replica.
+    /// Returns once, for every key of `span`, some replica has begun to record changes for the subscription.
     pub(crate) async fn follow(self, span: Span) -> Result<Subscription> {
         let inbox = Arc::default();
         let part = Part::new(span.clone(), &inbox, self.timeout, self.router.rpc.now());

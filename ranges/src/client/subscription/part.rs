@@ -1,6 +1,6 @@
 //! `Part`: some keys of a subscription. Exactly one queue or call owns each part.
 //!
-//! Invariant: the parts of a subscription cover its span. So a part that is dropped with keys, as when its host or
+//! Invariant: the parts of a subscription cover its span. So dropping a non-empty part, which happens when its host or
 //! connection closes, closes the subscription.
 
 use super::inbox::Inbox;
@@ -52,7 +52,8 @@ impl Part {
         })
     }
 
-    /// The part has a place at a replica. Any key may have changed while an established part had no place.
+    /// Notes that the part now follows a replica. If it had lost an earlier replica, all its keys are reported as
+    /// changed, because writes may have been missed in between.
     pub(super) fn note_opened(&mut self) {
         if self.opening.take().is_none() {
             self.notify([self.span.clone()]);

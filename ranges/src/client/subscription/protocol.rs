@@ -1,5 +1,5 @@
-//! The calls with which subscribers follow the rings of a host's replicas. A host keeps nothing about a subscriber
-//! between two calls.
+//! The calls with which subscribers read the ring buffers in which a host's replicas record their recently written
+//! keys. A host keeps nothing about a subscriber between two calls.
 
 use crate::model::span::Span;
 use longboat::GroupId;
@@ -9,14 +9,14 @@ use std::time::Duration;
 
 /// The most [`weight`] of the spans in a request, in the reply to [`Open`], and of the exact changes in a reply.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// The longest time for which a host holds a [`Poll`] that has no changes.
+/// The longest time for which a host delays its reply to a [`Poll`] while there are no changes.
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(2_500);
 /// How long a host waits for the read barriers of a call.
 pub(crate) const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The bytes that a span counts for, in addition to its bounds.
+/// The fixed overhead in a span's estimated size, besides its start and end keys.
 const SPAN_BYTES: usize = 128;
 
-/// A point in the ring of one replica. The point means nothing at another replica.
+/// A position in one replica's ring buffer of written keys. The position means nothing at another replica.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Place {
     pub(crate) group: GroupId,
@@ -26,7 +26,8 @@ pub(crate) struct Place {
     pub(crate) next: u64,
 }
 
-/// Asks for a place at each replica that serves some keys of the spans, and that passes a read barrier.
+/// Asks for the current position in the ring buffer of each replica that serves some keys of the spans, and that passes
+/// a read barrier.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Open {
     pub(crate) space: String,

@@ -31,7 +31,7 @@ struct Source {
     start: Vec<u8>,
     /// A position that the cursor is known to have reached.
     acked: Mutex<StreamPosition>,
-    /// Another range that has returned, and now starts at `start`.
+    /// Another range that has come back into service, as after a restore, and now starts at `start`.
     replaced_by: Mutex<Option<GroupId>>,
 }
 
@@ -65,7 +65,7 @@ impl<M: RangeMachine> Feed<M> {
         self.stream.position(self.group()).or(self.reached)
     }
 
-    /// Whether this feed follows a returned range that has replaced the range of `other`.
+    /// Whether this feed follows a range that has come back into service and has replaced the range of `other`.
     pub(super) fn replaces(&self, other: &Self) -> bool {
         self.doubt.is_none() && *other.source.replaced_by.lock() == Some(self.group())
     }

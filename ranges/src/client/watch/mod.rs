@@ -89,7 +89,8 @@ impl<M: RangeMachine> Watch<M> {
             if feed.has_unacked_split() { &mut splits } else { &mut others }.extend(feed.ack(&ranges));
         }
         self.ranges.call(Access::Write, async move {
-            // Otherwise a restart could repeat a parent's old commands, but not its child's newer commands.
+            // Acknowledge the feeds that have split first. Otherwise a reopened watch could redeliver a parent's old
+            // commands without its child's newer commands.
             for ack in splits {
                 ack.await.map_err(|error| error.after_effects(true))?;
             }
@@ -126,7 +127,7 @@ impl<M: RangeMachine> Watch<M> {
         Poll::Ready(None)
     }
 
-    /// Whether the watch follows a range that has returned in place of the range of the feed `at`.
+    /// Whether the watch follows a range that has come back into service in place of the range of the feed `at`.
     fn is_replaced(&self, at: FeedId) -> bool {
         let waiting = self.waiting.values().flatten().map(|(_, feed)| feed);
         self.feeds.iter().chain(waiting).any(|feed| feed.replaces(&self.feeds[at]))

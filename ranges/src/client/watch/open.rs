@@ -47,7 +47,7 @@ impl<M: RangeMachine> Ranges<M> {
         self.call(Access::Write, async move {
             let name = name?;
             this.open_watch(&name, span).await.map_err(|error| match error.kind {
-                // A refused watch is left in no range.
+                // The refused watch was removed from all ranges again, so the call has no effect.
                 ErrorKind::TooLarge => error,
                 _ => error.after_effects(true),
             })
@@ -117,7 +117,7 @@ impl<M: RangeMachine> Ranges<M> {
         {
             let span = range.descriptor.span;
             next = span.end().map(<[u8]>::to_vec);
-            // A range that starts earlier has keys of the watch.
+            // Skip a range that starts before `start`, because it owns keys within the watch's span.
             if span.start() >= start {
                 let Ok(_) = cursor.info(self.timeout).await else { break };
                 found.push((cursor, span));
@@ -173,7 +173,7 @@ impl<M: RangeMachine> Ranges<M> {
             let visited = self.each_cursor(name, span, Ends::Divide, find).await?;
             let Some(last_found) = visited.iter().rposition(|(.., info)| info.is_some()) else { return Ok(Vec::new()) };
             // An interrupted creation leaves the cursor only in the first ranges. Lost cursors can look the same, but
-            // after a loss the ranges have checked their keys.
+            // only a restore, a recovery or a filled gap loses cursors, and `has_checked_keys` is then set.
             let mut missing = visited.iter().enumerate().filter(|(_, (.., info))| info.is_none());
             let Some((_, (_, lost, _))) =
                 missing.find(|(at, (_, range, _))| *at < last_found || range.has_checked_keys())

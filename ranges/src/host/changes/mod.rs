@@ -24,7 +24,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A ring, and each write in a ring, lasts for one to two of these intervals. The interval is longer than a poll.
+/// An unused ring buffer, and each write in a ring buffer, is freed after one to two of these intervals. The interval
+/// is longer than a poll.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -59,7 +60,8 @@ impl Recorders {
         recorders
     }
 
-    /// A replica has a new descriptor or new rows, or has closed. Its subscribers must start over.
+    /// Discards a replica's ring buffer, because its descriptor or its rows were replaced, or it has closed. Its
+    /// subscribers must then find a replica again.
     pub(crate) fn reset(&self, group: GroupId, recorder: &Arc<Recorder>, descriptor: Option<&Descriptor>) {
         let served = descriptor.filter(|it| it.state().published().serves()).map(|it| it.span.clone());
         let mut by_group = self.by_group.lock();
@@ -74,7 +76,7 @@ impl Recorders {
         self.by_group.lock().get(&group).cloned()
     }
 
-    /// Returns the keys that the replica serves, and the place of its next write.
+    /// Returns the keys that the replica serves, and the position in its ring buffer that its next write will get.
     fn open(&self, group: GroupId, confirmed_at: Time) -> Option<(Span, Place)> {
         let new_id = self.next_ring.fetch_add(1, Ordering::Relaxed);
         let (served, ring, next) = self.of(group)?.open(new_id, &self.budget, confirmed_at)?;

@@ -1,4 +1,5 @@
-//! `Recorder`: the ring and the waiters of one replica, while somebody polls the replica.
+//! `Recorder`: one replica's ring buffer of written keys and its waiting polls. Both exist only while a subscriber
+//! polls the replica.
 //!
 //! Invariant: during the life of a ring, the replica serves the same keys, and only recorded writes change its rows.
 
@@ -58,7 +59,7 @@ impl Recorder {
         }
     }
 
-    /// Ends the ring, and so every place in the ring.
+    /// Discards the ring buffer, which invalidates every subscriber's position in it.
     pub(super) fn reset(&self, served: Option<Span>) {
         *self.0.lock() = State { served, recording: None };
     }
@@ -86,8 +87,9 @@ impl Recorder {
         }
     }
 
-    /// Advances the readers to the end of the ring, and ends their waits. Exact changes use up `room_bytes`. If no
-    /// reader has news, they then wait with `signal`, if that is given.
+    /// Advances the readers to the end of the ring, and ends their waits. Each change that is reported individually is
+    /// deducted from `room_bytes`, the space left in the reply. If no reader has news, they then wait with `signal`, if
+    /// that is given.
     pub(super) fn read(&self, readers: &mut [Reader], room_bytes: &mut usize, signal: Option<&Signal>) {
         let mut state = self.0.lock();
         let id = state.recording.as_ref().map(|recording| recording.id);

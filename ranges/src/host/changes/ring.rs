@@ -1,6 +1,7 @@
 //! `Ring`: the keys that one replica has written recently, numbered in order.
 //!
-//! Invariants: a ring has every write from its first number on. All rings of a host stay within one [`Budget`].
+//! Invariants: a ring contains every write from its oldest retained write on, without gaps. All rings of a host stay
+//! within one [`Budget`].
 
 use crate::model::span::{Key, Span};
 use std::collections::VecDeque;
@@ -11,7 +12,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const HOST_BYTES_MAX: usize = 32 << 20;
 /// The size of one ring. A ring only has to last from one poll to the next.
 const RING_BYTES_MAX: usize = 4 << 20;
-/// The bytes that a write counts for, in addition to its keys. Half of a queue may be unused.
+/// The memory that is charged for each write, besides its keys. It is doubled because half of the queue's capacity may
+/// be unused.
 const WRITE_BYTES: usize = 2 * size_of::<Written>();
 
 pub(super) enum Written {

@@ -20,11 +20,13 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// How long all polls of a replica share one read barrier. The time only delays an error or a notice.
+/// How long all polls of a replica share one read barrier. Reusing a barrier can delay an error or a notice, but cannot
+/// lose one.
 const BARRIER_REUSE: Duration = Duration::from_millis(500);
-/// How many serving ranges before a span are examined. A replica that is behind may hide the owner.
+/// How many serving ranges before a span are examined. The nearest one may be a lagging replica that no longer owns the
+/// keys.
 const PRECEDING_MAX: usize = 4;
-/// The event that counts both calls.
+/// The name of the metrics event that counts `Open` and `Poll` calls.
 const CALLS: &str = "subscription_calls";
 
 /// The parts of a poll at one replica.

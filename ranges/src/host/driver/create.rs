@@ -38,7 +38,7 @@ impl<M: RangeMachine> Driver<M> {
             error => Error::of_cluster(error),
         })?;
         cluster.init(InitOptions::default().timeout(deadline.remaining())).await.map_err(Error::of_cluster)?;
-        // A range that is stopped or still loading gives no hint.
+        // A range that is stopped or still loading is not reported by its host, so check the catalog too.
         let (machine, first) = (Some(router.factory.clone()), first_group(&router.space));
         let catalog = self.catalog(deadline.remaining()).await?;
         if catalog.groups.iter().any(|(group, it)| *group != first && it.factory == machine && !it.is_deleted()) {

@@ -1,12 +1,13 @@
 //! How many splits by load in a row have led to each range.
 //!
 //! A load that moves through the keys looks steady for a while after every split, and leaves cold ranges behind. So
-//! each further split needs its boundary to hold for twice as long, until the load is seen to move.
+//! each further split requires its split key to divide the requests fairly for twice as long, until the load is seen to
+//! move.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The depth up to which a range splits without a further wait. That gives four ranges.
+/// The depth up to which a range splits without a further wait. One range can thus become four without waiting.
 const FREE_DEPTH: u32 = 1;
 /// The bounds of the number of ticks that a deeper split waits.
 const PATIENCE_MIN: usize = 10;

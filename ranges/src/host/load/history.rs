@@ -1,4 +1,4 @@
-//! The recent requests of one range, and the key at which they divide.
+//! The recent requests of one range, and the split key that would divide them evenly.
 
 use crate::model::span::Key;
 use serde::{Deserialize, Serialize};

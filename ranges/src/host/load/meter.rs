@@ -105,7 +105,7 @@ impl Meter {
             self.all.active.lock().push(self.own.clone());
             self.all.has_news.add(());
         }
-        // The hash keeps the samples out of step with a client's pattern.
+        // Hashing the request count keeps the sampling from aligning with a periodic pattern in a client's requests.
         let hash = earlier.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         if hash & counter.mask.load(Ordering::Relaxed) == 0 {
             counter.sample(key);

@@ -3,7 +3,7 @@
 use longboat::Index;
 use std::collections::VecDeque;
 
-/// The bytes that a log entry counts for, in addition to its command.
+/// The fixed overhead that each log entry adds to the log's size, besides its command.
 const ENTRY_BYTES: u64 = 64;
 
 /// The log since the replica started, in segments of half of `log_bytes`.

@@ -132,7 +132,8 @@ fn page(
         flow
     })?;
     let rest = rest.filter(|rest| !rest.is_empty());
-    // A scan that only passes through must not keep an empty range from merging.
+    // An empty page counts as load only if the scan ends here. Otherwise scans that cross an empty range would keep it
+    // from merging.
     if rows == 0 && rest.is_none() {
         meter.count_read(span.start().max(own.start()));
     }

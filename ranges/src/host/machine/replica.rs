@@ -29,7 +29,8 @@ use std::sync::Arc;
 
 /// A replica reconsiders its size this many times while it writes `split_bytes`.
 const SIZE_STEPS: u64 = 1_024;
-/// Deleted bytes count this many times as written, so that a listed size is at most a third too large.
+/// Each deleted byte counts as this many written bytes towards the next measurement, so that a range's reported size is
+/// at most a third too large.
 const DELETION_WEIGHT: u64 = 2;
 
 pub(crate) struct Replica<M> {
@@ -44,7 +45,7 @@ pub(crate) struct Replica<M> {
     /// `progress.written` when the size was last reconsidered.
     noted: u64,
     log: LogSize,
-    /// No reply through this index is stored.
+    /// The stored replies to all commands up to this index have been deleted.
     forgotten: Index,
     /// The index at which the replica last reported its activity to [`rest`].
     active_at: Index,
@@ -141,7 +142,7 @@ impl<M: RangeMachine> Replica<M> {
         let split_bytes = space.limits.split_bytes;
         let deletions = effects.batch.deletions(space.storage.latest());
         let (deleted, size_before) = match &deletions {
-            // A span may have held all rows of the range.
+            // A span deletion may have removed all rows of the range, so it counts as a change of `split_bytes`.
             Some(deletions) if deletions.has_spans => (split_bytes, self.estimate_size()?),
             Some(deletions) => (DELETION_WEIGHT * deletions.row_bytes, 0),
             None => (0, 0),
@@ -191,7 +192,8 @@ impl<M: RangeMachine> Replica<M> {
                 tracing::info!(%group, source = %merge.source, span = %next.span, "a merge has finished");
             }
             Step::FinishAbort(merge) => tracing::info!(%group, source = %merge.source, "a merge was aborted"),
-            // The revived range's rows may be older than the rows that a watch has followed.
+            // The revived range's rows may be older than the changes that a watch has delivered, so the reply is
+            // `Changed`, which watches report.
             Step::Obey(_, Verdict::Revive) => {
                 return self.amend(next.clone(), None, Reply::Changed(Blob(encode(&next))));
             }
@@ -228,7 +230,8 @@ impl<M: RangeMachine> Replica<M> {
         self.log.add_entry(entry_bytes);
         let Some(through) = self.log.due(self.space.limits.log_bytes / 2) else { return Ok(()) };
         let Some(replica) = self.space.replica(self.group) else { return Ok(()) };
-        // Writes since the last measurement may have replaced rows, and so do not count.
+        // Writes since the last measurement may only have overwritten rows, so they are not added to the range's size
+        // here.
         let range_bytes = self.measured_size()?.map_or(self.space.limits.split_bytes / 2, |size| size.bytes);
         replica.published.prefer_log_after(self.log.start_of_last(range_bytes, replica.published.start()));
         if self.space.snapshot(self.group, Some(through)) {

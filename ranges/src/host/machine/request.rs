@@ -1,7 +1,7 @@
 //! What the commands and the queries of a replica share, and the [`Context`] of one request.
 //!
-//! Invariant: a query never sees rows that are newer than the mark. A command raises the mark before its writes are
-//! stored, and a query reads the mark after it has taken its view.
+//! Invariant: the mark (see `Rows::mark`) that a query reads reflects every command whose writes the query sees. A
+//! command raises the mark before its writes are stored, and a query reads the mark after it has taken its view.
 
 use super::Space;
 use crate::host::load::Meter;
@@ -40,7 +40,7 @@ impl Shared {
         Self { space, group, meter, mark: Mutex::default() }
     }
 
-    /// Puts the mark past every position, while a snapshot replaces the rows.
+    /// Sets the mark to the highest possible position while a snapshot replaces the rows.
     pub(super) fn suspend_mark(&self) {
         *self.mark.lock() = Position { tenure: u64::MAX, index: u64::MAX };
     }

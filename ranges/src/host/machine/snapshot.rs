@@ -12,9 +12,10 @@ use longboat::{GroupId, Index, SavePart};
 use std::io::{self, Read, Write};
 
 const PART_BYTES: usize = 256 << 10;
-/// The rows that a recovery holds in memory, and so the size of the files that it ingests.
+/// The bytes of rows that are buffered in memory while a snapshot is loaded. This is also the size of the files that
+/// RocksDB ingests.
 const LOAD_BYTES: usize = 16 << 20;
-/// The bytes that a row in memory counts for, in addition to its key and value.
+/// The estimated memory overhead of a buffered row, besides its key and value.
 const ROW_BYTES: usize = 64;
 
 /// A range at one index, and how much of it has been saved.

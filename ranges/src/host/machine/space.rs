@@ -30,7 +30,8 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// The size up to which two ranges merge by themselves. They are then far from a split.
+    /// The size up to which two ranges merge by themselves. The merged range is then far below the size at which it
+    /// would split again.
     pub(crate) fn merged_bytes_max(self) -> u64 {
         self.merge_bytes.min(self.split_bytes / 4)
     }
@@ -129,7 +130,7 @@ impl Space {
         Duration::from_nanos(self.host.upgrade().map_or(0, |host| host.clock.now().0))
     }
 
-    /// The date on the host's clock.
+    /// The host's wall-clock time, in nanoseconds since 1970.
     pub(super) fn unix_nanos(&self) -> u64 {
         self.host.upgrade().map_or(0, |host| host.clock.unix_nanos())
     }
@@ -167,7 +168,7 @@ impl Space {
         self.open.lock().remove(&group);
     }
 
-    /// The replica has split, or has written much.
+    /// Notes that the replica has split or has written much, which postpones its merges and has its size reconsidered.
     pub(super) fn note_busy(&self, group: GroupId) {
         self.postpone_merges(group);
         self.resized.add(group);
@@ -185,13 +186,14 @@ impl Space {
         }
     }
 
-    /// How long the replica must yet stay calm before its range merges by itself.
+    /// How much longer the replica must go without a split or heavy load before its range may merge automatically.
     pub(crate) fn time_to_calm(&self, group: GroupId) -> Duration {
         let busy_at = self.open.lock().get(&group).map(|local| local.busy_at);
         busy_at.map_or(Duration::ZERO, |at| self.limits.merge_delay.saturating_sub(self.now().saturating_sub(at)))
     }
 
-    /// Asks this host to start no split or merge for a while, so that a check finds all descriptors unchanged.
+    /// Asks this host to start no split or merge for a while, so that a check of key ownership can read all descriptors
+    /// twice and find them unchanged.
     pub(crate) fn hold(&self, duration: Duration) {
         let (until, mut held_until) = (self.now().saturating_add(duration), self.held_until.lock());
         *held_until = until.max(*held_until);
@@ -210,8 +212,8 @@ impl Space {
         replica.enqueue_snapshot(options, replica.deadline_after(SNAPSHOT_TIMEOUT)).is_ok()
     }
 
-    /// Stops a replica whose rows are corrupt, so that the other replicas answer and the controller replaces it. A
-    /// replica that its group cannot spare goes on serving its other rows.
+    /// Stops a replica whose rows are corrupt, so that the other replicas answer and the controller replaces it. If the
+    /// group would lose its quorum without the replica, the replica keeps serving its intact rows.
     pub(super) fn lookup_failed(&self, group: GroupId, error: &io::Error) {
         let Some(host) = self.host.upgrade().filter(|_| error.kind() == io::ErrorKind::InvalidData) else { return };
         let Some(replica) = host.group(group) else { return };

@@ -1,6 +1,7 @@
 //! A single attempt to merge two ranges, and the requests that drivers send to a given group.
 //!
-//! Invariant: only the target's log decides. The source is told of a decision only after the target has applied it.
+//! Invariant: only the log of the target (the absorbing range) decides whether a merge commits. The source (the
+//! absorbed range) is told of a decision only after the target has applied it.
 
 use crate::client::route::Deadline;
 use crate::client::{Ranges, result_of};
@@ -15,7 +16,7 @@ use crate::model::step::{MERGE_BYTES_MAX, Step};
 use longboat::{CatalogLock, CursorInfo, GroupId};
 use std::time::Duration;
 
-/// How long a driver waits for a step at first. A driver also aborts a merge if the source has been frozen for longer
+/// The initial timeout for each step of a merge. A driver also aborts a merge if the source has been frozen for longer
 /// than this before Commit.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time for a step doubles whenever a step was too slow, up to this limit. If the driver dies, the source stays
@@ -38,7 +39,7 @@ pub(crate) enum Obstacle {
     TooLarge,
     /// The source's rows do not fit into a command.
     ExceedsPayload,
-    /// The target would keep the source's rows less safely.
+    /// The target has fewer replicas than the source, so the source's rows would lose redundancy.
     LessRedundant {
         target: Redundancy,
         source: Redundancy,
@@ -211,7 +212,8 @@ impl<M: RangeMachine> Driver<M> {
         }
     }
 
-    /// Checks that the source's keys lose neither replicas nor watches. A range's version covers neither.
+    /// Checks that the source's keys lose neither replicas nor watches. The version check of a merge does not detect
+    /// changes of either.
     async fn check_handover(&self, merge: &Merge, timeout: Duration) -> Result<(), Obstacle> {
         let [target, source] = [merge.target, merge.source]
             .map(|group| self.ranges.query::<Redundancy>(group, Query::Redundancy, timeout));
@@ -220,8 +222,9 @@ impl<M: RangeMachine> Driver<M> {
         if target.covers(source) { Ok(()) } else { Err(Obstacle::LessRedundant { target, source }) }
     }
 
-    /// The source's backlog of changes ends with the source, and the target's cursors take over. A cursor that has
-    /// expired only on the source must stay, to report its gap.
+    /// Checks that no watch loses changes: the merge discards the source's unacknowledged changes, and the target's
+    /// cursors take over. A cursor that has expired only on the source blocks the merge, because it must still report
+    /// the lost changes to its consumer.
     async fn check_watches(&self, merge: &Merge, timeout: Duration) -> Result<(), Obstacle> {
         let list = |group| longboat_cluster::stream::cursors(&self.ranges.router.rpc, group, timeout);
         let failed = |error| Obstacle::Step(Error { kind: ErrorKind::Timeout, ..Error::of_stream(error) });
@@ -278,7 +281,8 @@ pub(super) fn propose_step<M: RangeMachine>(
     step: Step,
     timeout: Duration,
 ) -> impl Future<Output = Result<Option<Descriptor>>> + Send + use<M> {
-    // A host below its disk reserve takes no merge further, but must let ranges return to service.
+    // A host below its disk reserve refuses the steps that advance a merge, but must accept the steps that let ranges
+    // serve again.
     let may_use_reserve = !matches!(step, Step::Reserve(_) | Step::Freeze(_) | Step::Commit(..));
     let entry = Entry::<M>::new(&Operation::Step(step.into())).expect("a step can be encoded and decoded");
     result_of(if may_use_reserve {
@@ -288,7 +292,8 @@ pub(super) fn propose_step<M: RangeMachine>(
     })
 }
 
-/// The result of a step, or of a query with a step's timeout. A deleted group was in another merge.
+/// The result of a step, or of a query with a step's timeout. If the group no longer exists, another merge has absorbed
+/// it, which is a conflict.
 fn answered<T>(result: Result<Option<T>>) -> Result<T, Obstacle> {
     result.map_err(Obstacle::Step)?.ok_or(Obstacle::Conflict)
 }

@@ -1,7 +1,7 @@
 //! Gives an owner to the keys that have no owner, at an operator's request.
 //!
-//! Invariant: the new owner begins as `Checking`, so only the check lets it serve. The new owner takes no key from a
-//! range that exists.
+//! Invariant: the new owner begins as `Checking`, so it serves only once the check of key ownership has found no rival.
+//! The new owner takes no key from a range that exists.
 
 use super::STEP_TIMEOUT;
 use crate::client::route::Deadline;
@@ -18,7 +18,7 @@ use longboat::{GroupId, HostId, NewGroup, OnDisk};
 use longboat_cluster::catalog::GroupState;
 use std::collections::BTreeMap;
 
-/// The voters with which a range survives the loss of a host.
+/// The number of voters that a range needs to survive the loss of a host.
 const VOTERS_NEEDED_MAX: usize = 3;
 
 impl<M: RangeMachine> Driver<M> {
@@ -75,7 +75,8 @@ impl<M: RangeMachine> Driver<M> {
         Ok(())
     }
 
-    /// Fails if the catalog expects a range that the view lacks. That range could return beside the new, empty range.
+    /// Fails if the catalog expects a range that the view lacks. That range could come back online, and overlap the
+    /// new, empty range.
     async fn check_catalog(&self, view: &BTreeMap<GroupId, Descriptor>, deadline: &Deadline<'_>) -> Result<()> {
         let (space, groups) = (&self.ranges.router.space, self.catalog(deadline.remaining()).await?.groups);
         if view.is_empty() && !groups.contains_key(&first_group(space)) {

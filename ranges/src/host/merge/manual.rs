@@ -43,7 +43,8 @@ pub enum MergeStep {
 }
 
 impl ManualMerge {
-    /// Reads the ranges at `key`. The target's leader takes over once a step has been overdue for `patience`.
+    /// Reads the ranges at `key`. The leader of the left range ends the merge itself once a step has been overdue for
+    /// `patience`.
     pub fn plan<M: RangeMachine>(ranges: &Ranges<M>, key: &str, patience: Duration) -> Call<Self> {
         let (this, key) = (ranges.clone(), key.as_bytes().to_vec());
         ranges.call(Access::Read, async move {

@@ -3,7 +3,7 @@
 //!
 //! - `attempt` drives one merge, from any host.
 //! - `shrink` finds the ranges that should merge.
-//! - `settle` finishes what a driver has left, and deletes merged ranges.
+//! - `settle` finishes the merges that a driver has abandoned, and deletes merged ranges.
 //! - `view` and `verdict` decide who serves which keys after a recovery or a restore.
 //! - `gaps` gives an owner to the keys of lost ranges.
 //!

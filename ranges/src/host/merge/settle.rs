@@ -1,5 +1,5 @@
 //! The duties of a range's leader while the range is not idle. The leader ends a merge whose driver has failed, checks
-//! the range's keys, and deletes the range once it is merged.
+//! that the range still owns its keys, and deletes the range once it is merged.
 
 use super::STEP_TIMEOUT;
 use super::tasks::{Permits, for_each_noted};
@@ -41,7 +41,7 @@ struct Settler<M: RangeMachine> {
     driver: Arc<Driver<M>>,
     space: Arc<Space>,
     deletions: Permits,
-    /// When the next check may begin. A single check serves all ranges.
+    /// When the next check may begin. One check of key ownership produces the verdicts for all ranges.
     next_check: Mutex<Duration>,
 }
 
@@ -71,7 +71,7 @@ impl<M: RangeMachine> Settler<M> {
             let is_due = age >= patience && retry.is_none_or(|(failed, at)| failed != version || space.now() >= at);
             if is_due && space.leads(group) {
                 let timeout = REQUEST_TIMEOUT_MAX.min(REQUEST_TIMEOUT + (age - patience));
-                // Boxed, since many tasks sleep and few work.
+                // This large future is boxed, so that the many tasks that only sleep stay small.
                 match Box::pin(self.advance(group, &state, timeout)).await {
                     Err(error) if error.kind != ErrorKind::Closed && age > patience + BACKOFF_MAX => {
                         tracing::warn!(%group, state = ?state.published(), %error, "a range cannot leave its state");
@@ -94,7 +94,8 @@ impl<M: RangeMachine> Settler<M> {
         };
         match state {
             State::Frozen(merge) => {
-                // A check needs every range. But a target that remembers the merge can end it with the source alone.
+                // Ask the merge's target first. A check of key ownership needs every range to answer, whereas a target
+                // that still knows of the merge needs only the source to end it.
                 match self.status(merge.target, timeout).await? {
                     Some(target) if target.state().merge() == Some(merge) => Ok(()),
                     Some(_) => self.obey(group, &range, Verdict::Doubt).await,
@@ -143,7 +144,8 @@ impl<M: RangeMachine> Settler<M> {
         node.delete_merged(own.identity(), REQUEST_TIMEOUT).await.map_err(Error::of_cluster)
     }
 
-    /// Sends the verdicts of one view, unless another task is already checking.
+    /// Reads all descriptors of the key space and sends the resulting verdicts to the ranges, unless another task is
+    /// already checking.
     async fn check(&self) -> Result<()> {
         let began = self.space.now();
         {

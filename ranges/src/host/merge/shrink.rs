@@ -1,8 +1,8 @@
-//! Merges small ranges without a request.
+//! Merges small ranges automatically.
 //!
-//! A replica is examined once it has been calm for a while after a deletion, a small measurement or its start. A small
-//! replica tries to merge at both of its boundaries. So two ranges that are too large together cost nothing until
-//! either range changes.
+//! A replica is examined after a deletion, after a measurement that finds it small, and after it starts, once it has
+//! had no split or heavy load for a while. A small replica tries to merge at both of its boundaries. So two ranges that
+//! are too large together cost nothing until either range changes.
 
 use super::tasks::{Permits, for_each_noted};
 use super::{Obstacle, STEP_TIMEOUT, Terms};
@@ -59,15 +59,15 @@ impl<M: RangeMachine> Shrinker<M> {
             if !pause.is_zero() {
                 continue;
             }
-            // A follower acts only if its leader has failed to act, so the follower need not remember the range for
-            // ever.
+            // A follower acts only if its leader has failed to act, so a follower first waits one more delay. It then
+            // tries itself, rather than tracking the range for ever.
             has_deferred = !has_deferred && !space.leads(group);
             if has_deferred {
                 pause = delay;
                 continue;
             }
             let _permit = self.permits.acquire().await;
-            // Boxed, since many tasks sleep and few work.
+            // This large future is boxed, so that the many tasks that only sleep stay small.
             pause = Box::pin(self.try_boundaries(group, &mut terms)).await?;
         }
     }

@@ -1,4 +1,4 @@
-//! Runs one task for each noted replica, and limits how many tasks work at a time.
+//! Runs one task for each replica that is flagged in a `Notes` set, and limits how many tasks work at a time.
 
 use crate::host::machine::Space;
 use crate::model::notes::Notes;
@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause after taking notes. A replica may add a note per command, and must not wake this task each time.
+/// The pause after draining the set of flagged replicas. A replica may flag itself after every command, and must not
+/// wake this task each time.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Starts `task` for each group in `notes`. If the group is noted while its task runs, the task is repeated.
@@ -54,7 +55,7 @@ impl Permits {
         Self(Mutex::new((count, VecDeque::new())))
     }
 
-    /// Only a closing host drops the future, so no permit is lost on the way.
+    /// Only a closing host drops the future, so it does not matter that cancelling the wait could lose a permit.
     pub(super) async fn acquire(&self) -> Permit<'_> {
         let turn = {
             let (free, waiting) = &mut *self.0.lock();

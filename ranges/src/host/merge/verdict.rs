@@ -1,5 +1,5 @@
-//! The check: decides what becomes of the ranges that do not serve, given all descriptors of one moment. This module
-//! makes no calls.
+//! The check of key ownership: decides what becomes of the ranges that are not serving, from a consistent snapshot of
+//! all descriptors. This module makes no calls.
 //!
 //! Invariants: a range announces its claim before it looks for rival claims, and serves only once its rivals have
 //! withdrawn their claims. A retired range revives only while another range is checking.
@@ -31,12 +31,13 @@ impl Member<'_> {
 /// The members, ordered by their first key.
 struct View<'a>(Vec<Member<'a>>);
 
-/// The verdicts for the ranges that need not wait, as of the date `unix_micros`. A retired range is sealed without a
-/// view.
+/// The verdicts for the ranges that need not wait, at the wall-clock time `unix_micros`. This function never seals a
+/// retired range, because sealing needs no view of all ranges.
 pub(super) fn verdicts(ranges: &BTreeMap<GroupId, Descriptor>, unix_micros: u64) -> Vec<(GroupId, Verdict)> {
     let view = View::of(ranges);
     // A stale replica of any range may claim keys whose owner was lost, so the view may not show the tenure to exceed.
-    // The date also outranks a lost range that only a backup still has, since merges raise a tenure more slowly.
+    // So the new tenure is derived from the wall clock. It then also exceeds that of a lost range that only a backup
+    // still has, since merges raise a tenure more slowly than the clock advances.
     let tenure = ranges.values().map(Descriptor::highest_tenure).fold(CHECKED_TENURE + unix_micros, u64::max);
     // Only the check of the left neighbour can revive these ranges. A frozen range may be about to retire.
     let undecided = view.0.iter().filter(|own| own.follows_older || matches!(own.range.state(), State::Frozen(_)));

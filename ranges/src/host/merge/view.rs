@@ -25,8 +25,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most reads in flight.
 const READS_MAX: usize = 256;
 const PASSES_MAX: u32 = 8;
-/// After two unequal passes, each further pass keeps the hosts from splitting and merging. The hold lasts this long for
-/// each earlier pass.
+/// After two unequal passes, each further pass keeps the hosts from splitting and merging. That suspension lasts this
+/// long, multiplied by the number of earlier passes.
 const HOLD: Duration = Duration::from_secs(1);
 
 /// Each group's descriptor, or `None` for a group that may exist but has no running replica.
@@ -59,7 +59,8 @@ pub(crate) fn serve(node: &Node, spaces: Vec<Weak<Space>>) {
     });
 }
 
-/// A split creates the child's rows before its replica, whereas an import creates the replica before its rows.
+/// Lists the groups that have rows or a replica on this host. Both are needed: a split creates the child's rows before
+/// its replica, whereas an import creates the replica before its rows.
 fn list(host: &HostShared, space: &Space) -> Vec<(GroupId, GroupEpoch)> {
     let mut groups = BTreeMap::new();
     let stored = |((name, _, group), range): (&(String, _, GroupId), &Descriptor)| {

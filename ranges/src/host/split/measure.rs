@@ -3,7 +3,7 @@
 //! While writes go on, a replica is scanned again only once it may have doubled, or passed the limit by an eighth. So
 //! scans cost a bounded share of the writes. Once the writes have paused, or after half a minute, a smaller change also
 //! justifies a scan. A span deletion is cheap and may change the size by any amount, so the scans that it causes are
-//! paced instead.
+//! rate-limited instead.
 
 use crate::host::machine::Space;
 use crate::host::store::{Progress, Size, StoredRange};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 /// The bytes that one step reads.
 const STEP_BYTES: u64 = 4 << 20;
-/// The boundaries that are considered within `split_bytes`.
+/// The number of points at which candidate split keys are sampled, per `split_bytes` of rows.
 const SAMPLES: u64 = 32;
 /// Writes count as paused if the bytes written during a postponement are at most the range's size divided by this
 /// number.
@@ -34,7 +34,7 @@ pub(super) enum Measured {
     Unchanged { bytes: u64 },
     /// The range is worth a scan if its writes pause.
     Postponed { bytes: u64, postponement: Postponement },
-    /// There is no middle in a range with one partition.
+    /// The range was scanned. `middle` is the best split key, or `None` if all rows are in one partition.
     Scanned { bytes: u64, generation: u64, middle: Option<Vec<u8>> },
 }
 

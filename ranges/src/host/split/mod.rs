@@ -1,6 +1,7 @@
 //! Splits ranges that have grown. Every host measures its replicas, and the leader's host proposes the split.
 //!
-//! Sizes only nominate a key. The replicas accept or refuse that key by their descriptors alone.
+//! Measured sizes only determine which split key is proposed. The replicas accept or refuse that key by their
+//! descriptors alone.
 
 mod measure;
 mod sync;
@@ -29,7 +30,8 @@ const MEASURE_PAUSE: Duration = Duration::from_millis(100);
 /// The pause before a large range is considered again, after a failure or on a follower.
 const SPLIT_PAUSE: Duration = Duration::from_secs(1);
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The highest rate at which repeated span deletions cause a range to be scanned. Smaller ranges are not paced.
+/// The highest rate at which repeated span deletions cause a range to be scanned. The scans of a range below this size
+/// are not rate-limited.
 const PACED_BYTES_PER_SECOND: u64 = 16 << 20;
 /// How long a scan that is not urgent waits to see whether writes go on.
 const POSTPONEMENT: Duration = Duration::from_secs(1);
@@ -145,14 +147,14 @@ impl Splitter {
                     self.space.resized.add(group);
                 } else {
                     self.state.lock().postponed.remove(&group);
-                    // Reporting zero makes the host forget the range's size.
+                    // The replica is gone. Reporting zero makes the host forget the range's size.
                     Cluster::new(Arc::clone(&self.node)).report_size(group, 0);
                 }
             }
         }
     }
 
-    /// Reports a replica's size to the planner, and nominates it if it is too large.
+    /// Reports a replica's size to the planner, and queues the range for a split if it is too large.
     async fn examine(self: &Arc<Self>, group: GroupId) {
         let earlier = self.state.lock().earlier(group);
         let mut measurement = Measurement::new(Arc::clone(&self.space), group, self.partition, earlier);

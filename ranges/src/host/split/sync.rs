@@ -1,5 +1,5 @@
 //! Asks a range's hosts to sync their stores before the range splits. The split also syncs the stores, and the range
-//! takes no command meanwhile. An earlier sync shortens that pause. Nothing depends on the outcome.
+//! applies no command during that sync. An earlier sync shortens that pause. Nothing depends on the outcome.
 
 use crate::host::store::Storage;
 use longboat::GroupId;
@@ -28,7 +28,7 @@ pub(super) async fn sync_stores(node: &Node, group: GroupId, timeout: Duration) 
     node.rpc().call_all(hosts, &SyncStore(group), WAIT_MAX.min(timeout / 4)).all().await;
 }
 
-/// Runs one sync at a time, so that a hung disk holds only one thread. The node must not keep the store open.
+/// Runs one sync at a time, so that a hung disk blocks only one thread. The node must not keep the store open.
 pub(crate) fn serve(node: &Node, storage: &Arc<Storage>) {
     let (storage, is_syncing) = (Arc::downgrade(storage), Arc::new(AtomicBool::new(false)));
     node.serve(move |node, SyncStore(group), _| {

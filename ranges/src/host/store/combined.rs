@@ -2,8 +2,8 @@
 //! far less than one write per command, and contains only the last version of each range's progress row.
 //!
 //! Invariants: a read sees every accepted batch, and never waits for a write to the store. Batches reach the store
-//! atomically and in order. A batch that fails changes nothing, and the held batches stay readable. The thread only
-//! saves time: a caller that needs the held batches in the store writes them itself, and gets the error.
+//! atomically and in order. A batch that fails changes nothing, and the buffered batches stay readable. The thread only
+//! saves time: a caller that needs the buffered batches in the store writes them itself, and gets the error.
 
 use super::buffer::{Buffer, BufferView};
 use crate::model::span::Span;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// A larger batch is not held, since it is large enough to justify its own sync.
+/// A larger batch bypasses the buffer, since it is large enough to justify its own sync.
 const BATCH_BYTES_MAX: usize = FULL_BYTES;
 /// The size at which a buffer is written: about ten thousand small commands. A larger buffer would delay a sync.
 const FULL_BYTES: usize = 2 << 20;
@@ -26,7 +26,8 @@ const OVERFULL_BYTES: usize = 2 * FULL_BYTES;
 
 pub(crate) struct Combined<S: Store> {
     shared: Arc<Shared<S>>,
-    /// Keeps later batches from being held while a batch goes straight to the store.
+    /// Locked while a batch bypasses the buffer and is written directly to the store. Later batches wait for this lock
+    /// before they are buffered, so they cannot overtake that batch.
     turn: Mutex<()>,
     thread: Option<JoinHandle<()>>,
 }
@@ -55,7 +56,7 @@ struct Held {
     is_closed: bool,
 }
 
-/// The held rows at one moment: the older buffer, and then the newer buffer.
+/// The buffered rows at one moment: the older buffer, and then the newer buffer.
 #[derive(Clone)]
 struct HeldRows([Option<BufferView>; 2]);
 
@@ -136,7 +137,7 @@ impl<S: Store> Shared<S> {
 }
 
 impl<S: Store + 'static> Combined<S> {
-    /// Holds batches for up to `delay`. The thread calls `on_start` first.
+    /// Buffers batches for up to `delay` before they are written to `store`. The thread calls `on_start` first.
     pub(super) fn new(store: S, delay: Duration, on_start: fn()) -> io::Result<Self> {
         let (writing, held, changed) = Default::default();
         let shared = Arc::new(Shared { store: Arc::new(store), writing, held, changed });
@@ -153,7 +154,7 @@ impl<S: Store + 'static> Combined<S> {
     }
 }
 
-/// A read looks at the held rows before the store, because rows move from the buffers to the store.
+/// A read looks at the buffered rows before the store, because rows move from the buffers to the store.
 impl<S: Store> ReadStore for Combined<S> {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let held = self.shared.held.lock().rows();
@@ -212,7 +213,7 @@ impl<S: Store> Store for Combined<S> {
     }
 
     fn reclaim(&self, spans: &mut VecDeque<Span>) -> Result<(), Span> {
-        // The deletions may be among the held rows.
+        // Flush the buffers first, because the deletions to be compacted may not have reached the store yet.
         if let Err(error) = self.shared.write_held() {
             tracing::warn!(%error, "cannot free the space of deleted rows");
             return spans.pop_front().map_or(Ok(()), Err);

@@ -21,7 +21,7 @@ pub(super) fn reclaim(db: &Db, spans: &mut VecDeque<Span>) -> Result<(), Span> {
     }
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
-    // A file that only moves to the last level keeps its deletions.
+    // Force a rewrite of the last level, because a file that is merely moved there keeps its tombstones.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     db.compact_range_opt(Some(span.start()), span.end(), &options);
     // The last level is compacted last, so an unchanged file there suggests a failure. A file also stays unchanged if

@@ -1,7 +1,7 @@
 //! Decides when RocksDB compresses its tables with LZ4.
 //!
-//! Invariant: the marker is durable before the first compressed table exists, so that a build without LZ4 refuses the
-//! store before it fails on a read.
+//! Invariant: the marker file `COMPRESSED` is durable before the first compressed table exists, so that a build without
+//! LZ4 refuses the store before it fails on a read.
 
 use super::rocks::Db;
 use rocksdb::{DBCompressionType, Env, Options};

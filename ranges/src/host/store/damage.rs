@@ -12,7 +12,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The file that has the first error, as text.
+/// The name of the file that records the text of the first corruption error.
 const RECORD_NAME: &str = "CORRUPT";
 const RECORD_BYTES_MAX: u64 = 1024;
 
@@ -92,7 +92,7 @@ pub(crate) fn check(files: &Files, dir: &Path, marker: &Path) -> Option<HostWarn
         return Some(HostWarning::FilesMissing(gone.display().to_string()));
     }
     let (record, mut error) = (fs::File::open(dir.join(RECORD_NAME)).ok()?, Vec::new());
-    // The record's existence shows the corruption, even if its text cannot be read.
+    // The existence of the `CORRUPT` file proves the corruption, even if its text cannot be read.
     drop(record.take(RECORD_BYTES_MAX).read_to_end(&mut error));
     Some(HostWarning::RangesCorrupt(dir.display().to_string(), error.escape_ascii().to_string()))
 }

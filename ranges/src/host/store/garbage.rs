@@ -4,7 +4,7 @@
 //! help here. That collector ignores span deletions, and would count the tombstones of replies and batch numbers in
 //! every file.
 //!
-//! Invariant: the recorded garbage is only a hint. A crash may lose the record, and no row depends on it.
+//! Invariant: the recorded garbage is only a hint. A crash may lose this bookkeeping, and no row depends on it.
 
 use crate::model::codec::{decode, encode};
 use crate::model::notes::Notes;
@@ -112,7 +112,7 @@ impl Garbage {
         self.added.add(());
     }
 
-    /// Makes a replica's deleted rows due if they are at least half as large as its `live_bytes`.
+    /// Schedules a replica's deleted rows for compaction if they are at least half as large as its `live_bytes`.
     pub(super) fn weigh(&self, group: GroupId, live_bytes: u64) {
         let mut state = self.state.lock();
         let Some(deleted) = state.deleted.get(&group) else { return };
@@ -124,12 +124,12 @@ impl Garbage {
         }
     }
 
-    /// Forgets the deleted rows of a replica whose whole claim has ended.
+    /// Forgets the deleted rows of a replica that has been removed from the store with all its rows.
     pub(super) fn forget(&self, group: GroupId) {
         self.state.lock().deleted.remove(&group);
     }
 
-    /// Keeps a span until the disk is nearly full.
+    /// Remembers a span whose compaction has failed. The span is retried only when the disk is nearly full.
     pub(crate) fn add_failed(&self, span: Span) {
         let failed = &mut self.state.lock().failed;
         failed.truncate(SPANS_MAX - 1);
@@ -143,7 +143,7 @@ impl Garbage {
         }
     }
 
-    /// The number of spans that are due. The number only grows until the spans are taken.
+    /// The number of spans that are due for compaction. The number only grows until the spans are taken.
     pub(crate) fn due_count(&self) -> usize {
         let state = self.state.lock();
         state.due.len() + state.scanned.len()
@@ -160,7 +160,7 @@ impl Garbage {
             || state.skipped_rows >= SKIPPED_ROWS_MAX * rewritten_bytes / REWRITTEN_BYTES_MAX
     }
 
-    /// Makes all garbage due, however little a compaction would free.
+    /// Schedules all deleted rows for compaction, however little a compaction would free.
     pub(crate) fn make_all_due(&self) {
         let State { due, due_bytes, deleted, failed, .. } = &mut *self.state.lock();
         due.extend(std::mem::take(deleted).into_values().map(|deleted| deleted.span));

@@ -2,10 +2,10 @@
 //! could serve wrong rows.
 //!
 //! The store records its host's store ID, and counts its openings and the new epochs of its ranges. A marker file in
-//! the data directory has the same count. Whatever a crash leaves behind passes the check.
+//! the data directory has the same count. A crash never makes the two fail the pairing check.
 //!
-//! Invariant: a copy that passes the check has an earlier state of each range's present history. The engine can
-//! continue from that state.
+//! Invariant: an old copy of the store passes the check only if each of its ranges is at an earlier index of the
+//! range's current log, with no restore or recovery in between. The engine can continue from that state.
 
 use super::replicas::parse;
 use crate::model::codec::encode;

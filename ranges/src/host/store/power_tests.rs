@@ -48,7 +48,7 @@ fn a_prefix_of_the_batches_survives_and_includes_the_last_sync() {
         let failure = (0..).try_for_each(|number| {
             let mut batch = Batch::of_rows([(key(b'w', number), vec![1; rng.usize(..400_000)])]);
             if rng.bool() {
-                // Such a batch is not held.
+                // A batch that deletes a span bypasses the write buffer, and goes directly to RocksDB.
                 batch.delete_span(&Span::prefix("d"));
             }
             store.write(batch)?;
@@ -142,7 +142,7 @@ fn replicas_keep_every_row_through_flushes_ingests_splits_and_merges() {
     let mut cluster = Cluster::start(rng);
     let mut installs = 0;
     for cut in 0..cuts {
-        // Host 3 loses power at some point of a split or a merge. It restarts too far behind for the log.
+        // Host 3 loses power at some point of a split or a merge. It restarts so far behind that it needs a snapshot.
         let power = &cluster.powers[3];
         power.stop_after(power.changes() + cluster.rng.u64(..12));
         let kv = cluster.kv();

@@ -20,7 +20,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A replica's row.
+/// A replica's metadata row in the store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StoredRange {
     pub(crate) space: String,
@@ -38,7 +38,7 @@ pub(crate) struct Size {
     pub(crate) written: u64,
 }
 
-/// The row that each command rewrites.
+/// A replica's apply progress, stored in a row that each command rewrites.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Progress {
     /// The index of the last applied command.
@@ -56,13 +56,14 @@ pub(crate) struct Storage {
     switching: Mutex<()>,
     /// Never locked during I/O, because the poller reads it.
     directory: RwLock<Directory>,
-    /// Copies of the replicas' rows, which spare each lookup a read. A row has no copy while it is being changed.
+    /// A cache of the replicas' metadata rows, which saves each lookup one read of the store. A row is absent from the
+    /// cache while it is being changed.
     copies: RwLock<AHashMap<GroupId, Arc<StoredRange>>>,
     pairing: Mutex<Pairing>,
     pub(crate) garbage: Arc<Garbage>,
 }
 
-/// A batch that changes claims.
+/// A write batch that changes which replicas own which keys of the store.
 #[derive(Default)]
 struct Switch {
     batch: Batch,
@@ -350,7 +351,8 @@ impl Storage {
         StoredRange::read(&*self.store, group)?.ok_or_else(|| io::Error::other(format!("group {group} has no range")))
     }
 
-    /// Whether a restore or a recovery may have ended the history that this store had of the range.
+    /// Whether `range` has a newer epoch than the stored range. A restore or a recovery may then have discarded
+    /// commands that this store had applied.
     fn begins_epoch(&self, group: GroupId, range: &StoredRange) -> bool {
         let stored = self.directory.read().get(&range.place(group)).map(|stored| stored.standing.epoch);
         range.descriptor.standing.epoch > stored.unwrap_or(FIRST_EPOCH)

@@ -35,7 +35,7 @@ const WRITE_DELAY: Duration = Duration::from_millis(250);
 const GARBAGE_NAME: &str = "GARBAGE";
 /// The garbage file is only a hint, so a larger file is ignored.
 const GARBAGE_BYTES_MAX: u64 = 64 << 20;
-/// Fewer bytes do not justify a separate file.
+/// Rows below this total size are written as an ordinary batch, instead of being ingested as an SST file.
 const INGEST_BYTES_MIN: usize = 1 << 20;
 
 pub(crate) struct Rocks {
@@ -87,7 +87,7 @@ impl Rocks {
         let file_sizes = Mutex::new(FileSizes::new(tuning));
         let files = AtomicU64::new(0);
         listing.set_store(Some(Arc::clone(&db)));
-        // By default a thread counts every comparison of two keys.
+        // Turn off RocksDB's per-thread performance counters, which by default count every comparison of two keys.
         let stop_counting = || rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
         Combined::new(
             Self { db, wal, listing, options, incoming, files, file_sizes, garbage, writes },

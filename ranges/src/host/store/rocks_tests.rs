@@ -120,7 +120,8 @@ fn indexes_and_filters_take_no_memory_beside_the_cache() {
     let db = compacted(dir.path(), "", ROWS, |_| 100);
     (0..ROWS).step_by(10).for_each(|number| assert!(db.get(key(number)).unwrap().is_some()));
     assert_eq!(property(&db, "rocksdb.block-cache-capacity"), CACHE_BYTES as u64);
-    // The filter alone has over a byte per row.
+    // The Bloom filter alone takes over a byte per row, so this bound shows that it is not kept outside the block
+    // cache.
     let bytes = property(&db, "rocksdb.estimate-table-readers-mem");
     assert!(bytes < ROWS / 10, "{bytes} bytes");
 }

@@ -1,4 +1,4 @@
-//! A view that reports each read to the host, so that clients leave a replica whose disk hangs.
+//! A view that reports each read to the host, so that clients switch to another replica if this replica's disk hangs.
 
 use super::{Storage, StoredRange};
 use crate::model::span::Span;

@@ -6,13 +6,14 @@ use rocksdb::statistics::StatsLevel;
 use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Options};
 use std::ops::RangeInclusive;
 
-/// Pinned, so that a program can go back to any supported version of RocksDB.
+/// The version of RocksDB's table format. It is fixed, so that a program can go back to any supported version of
+/// RocksDB.
 const TABLE_FORMAT: i32 = 6;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// The part of a memtable that its Bloom filter takes: ten bits for each row of 64 bytes.
 const MEMTABLE_FILTER_RATIO: f64 = 0.02;
-/// Scans and compactions pay for each block, so larger blocks are faster. But a large row begins a new block only if
-/// the current block already has a hundredth of this size. A single row of 100 bytes must reach that threshold.
+/// Scans and compactions have a fixed cost per block, so larger blocks are faster. But a large row begins a new block
+/// only if the current block already has a hundredth of this size. A single row of 100 bytes must reach that threshold.
 const BLOCK_BYTES: usize = 12 << 10;
 const OPEN_FILES_MAX: i32 = 4096;
 /// The store takes the process's memory limit divided by this number. The cache gets two thirds of that memory, and two

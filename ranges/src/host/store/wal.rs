@@ -1,9 +1,9 @@
 //! Notices that RocksDB's write-ahead log (WAL) has lost batches, before RocksDB deletes the damaged files.
 //!
 //! RocksDB cannot tell corruption from the torn tail of a power cut, and silently drops everything after either. So
-//! batches are numbered. Each batch adds a row with its number and deletes the row of the previous batch. The lowest
-//! row therefore ends the intact prefix, and a second row shows a gap. The file `SYNCED` says how long the prefix must
-//! be.
+//! batches are numbered. Each batch adds a row with its number and deletes the row of the previous batch. After a
+//! replay of the WAL, the row with the lowest number therefore names the last batch of the intact prefix, and a second
+//! row shows that batches in between were lost. The file `SYNCED` says how long the prefix must be.
 //!
 //! Invariant: `SYNCED` names only durable batches, so no crash makes the check fail.
 
@@ -19,7 +19,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const FILE_NAME: &str = "SYNCED";
-/// The extension of a damaged WAL file's second name, which RocksDB does not delete.
+/// The extension of the hard link that preserves a damaged WAL file. RocksDB does not delete this link.
 const KEPT_EXTENSION: &str = "damaged";
 const ONLY_COPY: &str = "if it has the only copy of a range, see \"A corrupt store\" in docs/guide/ranges.md";
 
@@ -212,7 +212,7 @@ fn log_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Gives a WAL file a second name, which RocksDB ignores.
+/// Preserves a WAL file under a hard link whose name RocksDB ignores.
 fn keep(log: &Path) -> io::Result<()> {
     match fs::hard_link(log, log.with_extension(KEPT_EXTENSION)) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),

@@ -61,7 +61,7 @@ pub(crate) trait Store: ReadStore {
     /// Applies the mutations atomically, in order.
     fn write(&self, batch: Batch) -> io::Result<()>;
 
-    /// Like [`Store::write`], for mutations that lie in other memory.
+    /// Like [`Store::write`], for borrowed mutations that are not in one `Batch`.
     fn write_all(&self, mutations: &[Mutation<'_>]) -> io::Result<()> {
         self.write(mutations.iter().copied().collect())
     }

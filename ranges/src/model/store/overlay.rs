@@ -20,7 +20,7 @@ impl<T: Overlay> Overlay for Option<T> {
     }
 }
 
-/// Changes the `stored` rows of a scan of `span` by `writes`.
+/// Merges the pending `writes` into `stored`, a scan of the stored rows of `span`.
 pub(crate) fn overlay<'a>(writes: impl Overlay + 'a, stored: RowIter<'a>, span: &Span, order: Order) -> RowIter<'a> {
     let mut next = writes.first(span, order);
     if next.is_none() {

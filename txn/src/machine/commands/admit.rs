@@ -5,12 +5,14 @@ use crate::limits::REPLACED_BYTES_MAX;
 use crate::machine::{CONFLICTS, Cell, Locks, Stamp, Write};
 use longboat_ranges::{Abort, Bytes, Rows};
 
-/// The size at which a conflict lists no further locks. Outputs are replicated, so this limit must never change.
+/// The size at which the list of blocking locks in a `Conflict` output is cut off. Outputs are replicated, so this
+/// limit must never change.
 const LISTED_BYTES: usize = 64 << 10;
-/// The bytes that a listed lock counts for, in addition to its keys.
+/// The fixed overhead that each listed lock adds to the size of the list, besides its keys.
 const LOCK_BYTES: usize = 24;
 
-/// Returns the cell of each write if all cells are unlocked and the stamps hold, or else the command's output.
+/// Returns the cell of each write if all cells are unlocked and the stamps are still valid, or else the output that
+/// refuses the command.
 pub(super) fn admit(rows: &Rows<'_>, writes: &[Write], stamps: &[Stamp]) -> Result<Result<Vec<Cell>, Output>, Abort> {
     let mut cells = Vec::with_capacity(writes.len());
     let mut locks = Locks::new();

@@ -11,7 +11,7 @@ pub(crate) struct Commit {
     /// At most one write per key, in the order of the keys.
     pub(crate) writes: Vec<Write>,
     pub(crate) stamps: Vec<Stamp>,
-    /// Whether the output has the position, which costs each replica a row.
+    /// Whether the output reports the commit's log position. Each replica must then store that output in an extra row.
     pub(crate) reports_position: bool,
 }
 

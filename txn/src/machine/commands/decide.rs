@@ -12,7 +12,7 @@ pub(crate) struct Decide {
     pub(crate) id: TxnId,
     /// The written keys in the primary key's range, which this command applies.
     pub(crate) keys: Vec<Bytes>,
-    /// The other written keys. Without such keys, nobody needs a record.
+    /// The written keys in other ranges. If there are none, no commit record is stored.
     pub(crate) others: Vec<Bytes>,
 }
 

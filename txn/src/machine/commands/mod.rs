@@ -35,17 +35,19 @@ pub(crate) enum Command {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Output {
-    /// The command has taken effect. A replica stores no reply for the first variant.
+    /// The command has taken effect. This variant comes first, because a replica need not store a reply that is an
+    /// enum's first variant.
     Done,
     /// The command has taken effect at this position.
     DoneAt(Position),
-    /// The command has no effect. The locks are some of the locks on its written keys.
+    /// The command has no effect. The value lists some of the locks that other transactions have on the keys to be
+    /// written.
     Conflict(Locks),
     /// The command would replace at least this many bytes, which exceeds the limit.
     ReplacesTooMuch(usize),
-    /// An [`Abandon`] has found the transaction's record.
+    /// An [`Abandon`] has found the transaction's commit record.
     Committed,
-    /// An [`Abandon`] has found neither the lock nor the record.
+    /// An [`Abandon`] has found neither the transaction's lock nor its commit record.
     Gone,
 }
 

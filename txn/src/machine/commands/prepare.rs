@@ -10,12 +10,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Prepare {
     pub(crate) primary: Bytes,
-    /// `None` in the command that locks the primary key. That command comes first, and its output is the position.
+    /// `None` in the command that locks the primary key. That command comes first, and it outputs the log position that
+    /// the later `Prepare` commands pass here.
     pub(crate) locked_at: Option<Position>,
     pub(crate) date: Date,
     /// At most one write per key, in the order of the keys.
     pub(crate) writes: Vec<Write>,
-    /// The stamps of the written keys. The locks keep these stamps true until the decision.
+    /// The stamps of the keys that the transaction both reads and writes. The locks keep these reads valid until the
+    /// transaction commits or aborts.
     pub(crate) stamps: Vec<Stamp>,
 }
 

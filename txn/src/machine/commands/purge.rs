@@ -1,4 +1,5 @@
-//! `Purge`: deletes the record of a commit. The command is sent only after every key of the record has been finished.
+//! `Purge`: deletes the record of a commit. The command is sent only after `Finish` has unlocked every key that the
+//! commit record lists.
 
 use super::Output;
 use crate::machine::{Cell, TxnId};

@@ -19,7 +19,7 @@ const PAGE_BYTES: usize = 1 << 20;
 pub(crate) enum Query {
     Read(Read),
     Status(TxnId),
-    /// Asks for the date of a host that has this key.
+    /// Asks for the wall-clock time of a host that has a replica of this key.
     Date(Bytes),
     Sweep(Span),
 }
@@ -27,7 +27,7 @@ pub(crate) enum Query {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Found(Found),
-    /// A stamp of the read does not hold.
+    /// One of the earlier reads that the query was to validate is no longer current.
     Changed,
     Status(Status),
     Date(Date),

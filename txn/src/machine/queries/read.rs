@@ -1,7 +1,7 @@
-//! `Read`: tests earlier reads and reads further keys, at one moment of one range.
+//! `Read`: validates earlier reads and reads further keys, atomically within one range.
 //!
-//! Invariant: a read never passes a lock or an expired key. The read ends at such a key, and reports the obstacles of
-//! its page.
+//! Invariant: a read returns nothing beyond a locked or expired key. Its results end at the first such key, and it
+//! reports all locked and expired keys in its page.
 
 use super::PAGE_BYTES;
 use crate::limits::ROWS_MAX;
@@ -15,13 +15,14 @@ pub(crate) struct Read {
     pub(crate) stamps: Vec<Stamp>,
     /// The transaction whose locks the stamps ignore.
     pub(crate) own: Option<TxnId>,
-    /// Whether the reader is a transaction. Only such a reader has stamps and needs the position, which costs a lookup.
+    /// Whether the reader is a transaction. Only such a reader has stamps and needs the range's log position, which
+    /// costs an extra lookup in the store.
     pub(crate) is_stamped: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Wanted {
-    /// Ascending keys. A mere check has no keys.
+    /// The keys to read, in ascending order. The list is empty if the query only validates stamps.
     Keys(Vec<Bytes>),
     Page {
         span: Span,
@@ -51,7 +52,7 @@ impl Read {
         }
     }
 
-    /// Returns `None` if a stamp does not hold.
+    /// Returns `None` if a stamp is no longer valid.
     pub(super) fn answer(self, rows: &Rows<'_>) -> Result<Option<Found>, Abort> {
         let mut found = Found {
             heads: Vec::new(),
@@ -85,7 +86,8 @@ impl Read {
 }
 
 impl Found {
-    /// A page may have all rows that a transaction may read, because a write between two pages causes a conflict.
+    /// Fills the answer with one page of `rows`. A page may have as many rows as a whole transaction may read, because
+    /// a concurrent write between two pages would cause a conflict.
     fn fill(
         &mut self,
         rows: impl Iterator<Item = Result<(Bytes, Vec<u8>), Abort>>,
@@ -95,7 +97,8 @@ impl Found {
         let boundary =
             |key: &Bytes, covers_key| if covers_key == is_reverse { key.clone() } else { successor(key).into() };
         let mut bytes = 0;
-        // Expired keys do not count, so that a small limit does not delete them one by one.
+        // Expired keys do not count towards `rows_max`. Otherwise a scan with a small limit would find and delete them
+        // one at a time.
         let mut possible_heads = 0;
         for (visited, row) in (1..).zip(rows) {
             let (key, row) = row?;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Status {
-    /// The age is by the dates of two hosts, which may differ.
+    /// The transaction has neither committed nor aborted. `age` compares the wall clocks of two hosts, so it includes
+    /// their skew.
     Undecided {
         age: Duration,
     },

@@ -6,7 +6,7 @@ use longboat_ranges::{Abort, Bytes, Rows, Span};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The age until which a lock or a record is left to its transaction's client.
+/// The sweeper ignores locks and commit records below this age, so that the transaction's own client can clean them up.
 const GRACE: Duration = Duration::from_secs(5);
 const PAGE_ROWS: usize = 1_000;
 
@@ -18,7 +18,8 @@ pub(crate) struct Swept {
     /// The number and the size of the visited rows.
     pub(crate) rows: usize,
     pub(crate) bytes: usize,
-    /// The keys after the page, through the last row that the span has now. So a pass does not chase ascending keys.
+    /// The keys after the page, through the last row that the span has now. This bound lets a pass end even while
+    /// higher keys keep being inserted.
     pub(crate) rest: Option<Span>,
     /// How soon another of these rows will need a sweep, even if nothing is written.
     pub(crate) due_in: Option<Duration>,
