@@ -1,5 +1,5 @@
-//! The frame of the manifest and of the list of unrestored groups: a line with the kind of file, its version and a
-//! checksum, then one line of JSON. See `docs/internals/backup-format.md`.
+//! The file format of the backup manifest and of the list of unrestored groups: a line with the kind of file, its
+//! version and a checksum, then one line of JSON. See `docs/internals/backup-format.md`.
 
 use longboat_raft::crc::crc32c;
 use serde::Serialize;
@@ -10,7 +10,7 @@ pub const FILE_BYTES_MAX: u64 = 256 << 20;
 /// The maximum length of the reason for a skipped group, and of a quoted parser message.
 const TEXT_CHARS_MAX: usize = 1024;
 
-/// Frames `body`, unless it is too large.
+/// Encodes `body` as JSON after the header line. Fails if the file would be too large.
 pub fn encode(magic: &str, version: u32, body: &impl Serialize) -> Result<Vec<u8>, String> {
     let body = serde_json::to_string(body).expect("plain data with string keys") + "\n";
     let bytes = format!("{magic} {version} {:08x}\n{body}", crc32c(0, body.as_bytes())).into_bytes();

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a group is absent only if every known host has denied having it, in several passes in a row. A host that
 //! gives no answer may have the group, unless another host records the group's deletion. A lost host is known again
-//! once any host has met its new store.
+//! once any host has connected to it and seen its new store ID.
 
 use crate::Node;
 use crate::rpc::{FanOut, Method, Requester};
@@ -16,7 +16,8 @@ use std::time::Duration;
 pub(crate) const ABSENT_PASSES: u32 = 3;
 /// Why a search proves nothing on a host that [is outside its cluster](Requester::is_outside_cluster).
 pub(crate) const OUTSIDE_CLUSTER: &str = "this host has reached none of its seeds";
-/// The hosts that are asked have just answered twice.
+/// The timeout for asking hosts which hosts they know. It is short, because they have just answered two passes of the
+/// search.
 const KNOWN_HOSTS_TIMEOUT: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
@@ -78,8 +79,9 @@ async fn returned_hosts(rpc: &Requester) -> BTreeSet<HostId> {
     returned
 }
 
-/// Why a replica sends an external client to the other hosts at once, if it has no leader and can elect none. A host
-/// would have missed the heartbeats, but a client could only wait for its timeout, and again at each group.
+/// Returns the reason for refusing an external client at once, if the replica has no leader and cannot reach a quorum
+/// to elect one. A host notices such a partition from missing heartbeats, but an external client would have to wait for
+/// a timeout, once for every group.
 pub(crate) fn cut_off(replica: &GroupShared) -> Option<&'static str> {
     if replica.leader().is_some() {
         return None;

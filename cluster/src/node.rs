@@ -189,7 +189,7 @@ impl Node {
         assert!(earlier.is_none(), "method {} has two handlers", M::ID);
     }
 
-    /// Polls `task` on this thread, and from then on the poller. It must not block, and is dropped when the host
+    /// Polls `task` once on this thread, and afterwards on the poller. It must not block, and is dropped when the host
     /// closes.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.host().calls.spawn(task);

@@ -1,8 +1,8 @@
 //! The nonce of a split. It is random except for its highest bit, which says that the parent was no longer in its first
 //! epoch.
 //!
-//! A group has only one first epoch, so the children that lack this bit have different keys, even if their parent is
-//! forgotten.
+//! A group has only one first epoch, so the children whose nonce lacks this bit own disjoint key spans, even if their
+//! parent is forgotten.
 
 use longboat_engine::config::FIRST_EPOCH;
 use longboat_engine::group::GroupShared;

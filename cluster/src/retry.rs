@@ -1,5 +1,5 @@
-//! The retry policy of clients, change streams and the range store: a request is repeated on evidence, never by time
-//! alone.
+//! The retry policy of clients, change streams and the range store: a request is repeated only on evidence that it has
+//! failed, never just because time has passed.
 //!
 //! The evidence is a refusal, a broken connection, a host that answers no pings, or a probe which shows that the
 //! request or its reply is lost (`longboat_engine::calls`). An attempt's timeout tells the serving replica when to
@@ -19,7 +19,8 @@ impl AttemptTimeout {
         self.0.min(remaining)
     }
 
-    /// Records that an attempt has timed out. An overloaded group must not be sent ever more copies.
+    /// Records that an attempt has timed out. The timeout doubles, so that an overloaded group is not flooded with
+    /// copies of the request.
     pub(crate) fn double(&mut self) {
         self.0 = self.0.saturating_mul(2);
     }

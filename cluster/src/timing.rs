@@ -10,7 +10,7 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a host that is not known to be down may take to connect, or to start.
 pub(crate) const CONNECT_GRACE: Duration = Duration::from_secs(3);
 
-/// The intervals of a host's background tasks, and how long they wait before they step in.
+/// The intervals of a host's background tasks, and how long they wait before they take over unfinished work.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     /// The interval of the tasks that cost a few small calls.
@@ -24,9 +24,11 @@ pub struct Timing {
     /// How long the catalog's leader keeps a lock that is not renewed.
     pub(crate) lock_lease: Duration,
     pub(crate) lock_renewal_interval: Duration,
-    /// The least time for which a running replica may show no progress, because a busy host looks the same.
+    /// The shortest time without progress after which a running replica counts as stuck. A shorter time could mistake a
+    /// busy host for a stuck replica.
     pub(crate) progress_timeout: Duration,
-    /// How long a backup asks again for the hosts that could hide a group.
+    /// How long a backup keeps retrying the hosts that do not answer and may have a group that no other host has
+    /// reported.
     pub(crate) inventory_retry: Duration,
 }
 

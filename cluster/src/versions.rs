@@ -1,8 +1,8 @@
 //! The versions of the application's factories, and their finalization. See `docs/operate/upgrades.md`.
 //!
-//! A version is first *required*: a host that has recorded it opens with no lower version. Once all known hosts have
-//! recorded the version, the version is *finalized*, and its commands are accepted. Hosts pass the finalization on to
-//! each other, and so to hosts that join later.
+//! A version is first *required*: a host that has recorded it refuses to open with a lower version of that factory.
+//! Once all known hosts have recorded the version, the version is *finalized*, and its commands are accepted. Hosts
+//! pass the finalization on to each other, and so to hosts that join later.
 //!
 //! Invariant: the required and the finalized version only rise, and are durable on a host before it acts on them.
 
@@ -23,7 +23,8 @@ const FILE: &str = "versions";
 const MAGIC: &str = "longboat-versions";
 const FORMAT: u32 = 1;
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// How often, and for how long each time, a host tries to pass its table to another host. A new connection starts over.
+/// How often, and for how long each time, a host tries to pass its table to another host. The attempts start again with
+/// each new connection.
 const SPREAD_ATTEMPTS: u32 = 5;
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -72,7 +73,7 @@ impl Method for AskFactories {
     type Reply = BTreeMap<GroupId, String>;
 }
 
-/// Raises a host's table to the given table.
+/// Raises each version that a host has recorded to at least the version in the given table.
 #[derive(Serialize, Deserialize)]
 struct RaiseVersions(Table);
 
@@ -159,7 +160,8 @@ impl Versions {
         let recorded = node.on_pool(move || this.record(news)).await?;
         let finalized = recorded.map_err(|reason| ClusterError::Failed { host, reason })?;
         if let Some(reason) = too_late {
-            // The host's replicas could stop at any command, and would count for their quorums until then.
+            // Fail the whole host. Its replicas could stop at any command of the new version, yet would count towards
+            // their quorums until then.
             node.host().fail_as_outdated(&reason);
             return Err(ClusterError::OlderBuild(host));
         }
@@ -237,7 +239,7 @@ impl Cluster {
         })
     }
 
-    /// For `longboat upgrade finalize`, whose repeat succeeds while a host is down.
+    /// For `longboat upgrade finalize`, which must succeed when it is repeated while a host is down.
     #[doc(hidden)]
     pub fn finalize_known_factories(&self, timeout: Duration) -> PendingCluster<Finalized> {
         self.node.run(finalize(Arc::clone(&self.node), None, timeout))

@@ -5,7 +5,7 @@ use super::router::Path;
 use longboat_raft::{GroupId, HostId};
 
 impl Condition {
-    /// The client's own host, if the request must or should stay there whatever the route.
+    /// Returns the client's own host if the condition sends the request to the local replica, regardless of the route.
     pub(super) fn local_target(self, path: &Path, group: GroupId) -> Result<Option<HostId>, Failure> {
         let (own, replica) = (path.rpc().local_id(), path.rpc().local().and_then(|host| host.group(group)));
         match self {

@@ -1,8 +1,9 @@
 //! Makes a call's first attempt at the local replica without a task, and without a route if the group needs none. Most
 //! calls then never become an [`Operation`].
 //!
-//! Invariant: the attempt's completion owns the call, and not the reverse. So dropping a replica with an unresolved
-//! attempt also ends the call, which releases the host.
+//! Invariant: the attempt's `Completion` holds the only strong reference to the call's state, and the call refers back
+//! to it weakly. So dropping a replica with an unresolved attempt also ends the call, which drops the call's reference
+//! to the host.
 
 use super::message::{Action, Condition, Failure, Items, Request};
 use super::operation::{Operation, Times};
@@ -47,13 +48,14 @@ pub(super) fn start<T: Codec>(
             return Arc::new(Continuation { state, router, item, attempt, slot }).wake();
         }
         Ok(Err(failure)) => Some(failure),
-        // Nothing was queued. The task meets the codec's panic again, and reports it.
+        // The codec panicked before anything was queued. The retry task will hit the same panic, and report it.
         Err(_) => None,
     };
     Operation::new(router.path(group), request, in_session, lease, times, caller).spawn(failure);
 }
 
-/// Returns the local replica if a single, unconditional item needs no search, registration or wait there.
+/// Returns the local replica if the request has one unconditional item and can be submitted there at once, without a
+/// search, a session registration or queueing.
 fn prepare(
     router: &Router,
     request: &mut Request,

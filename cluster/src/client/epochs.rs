@@ -1,4 +1,4 @@
-//! Keeps clients away from the replicas that an import has left behind.
+//! Keeps clients away from the replicas of an old epoch, which an import of their group has superseded.
 //!
 //! The old replicas may share no host with the imported group, and then never learn of the import. So a host with
 //! imported replicas sends their epochs to every host that connects, as `Locate` requests. A host can also learn of a
@@ -24,7 +24,7 @@ const BATCH_GROUPS: usize = 256;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const ATTEMPTS_MAX: u32 = 14;
 
-/// The later epochs of groups whose local replica was left behind.
+/// The latest known epoch of each group whose local replica is still in an earlier epoch.
 #[derive(Default)]
 pub(super) struct LaterEpochs {
     /// Lets requests skip the lock while `epochs` is empty.
@@ -33,7 +33,7 @@ pub(super) struct LaterEpochs {
 }
 
 impl LaterEpochs {
-    /// Remembers the epoch of a search if it is later than `own`, the epoch of the local replica.
+    /// Remembers the epoch that a `Locate` request carries, if it is later than `own`, the epoch of the local replica.
     pub(super) fn note(&self, request: &Request, own: GroupEpoch) {
         let (group, seen) = (request.group, request.epoch);
         if seen > own {

@@ -24,7 +24,8 @@ pub struct ClientError {
     pub(super) resumable: Option<Box<Resumable>>,
 }
 
-/// A command with an unknown outcome, and its sequence number in a session that gets no further commands.
+/// A command with an unknown outcome, and the session and sequence number with which to resend it. No other command
+/// will use that session.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Resumable {
     pub(super) command: Bytes,
@@ -44,10 +45,10 @@ impl fmt::Debug for Resumable {
 pub enum ClientErrorKind {
     /// The group was deleted, or every known host has answered that it has no replica of it.
     ///
-    /// Unless a deletion is on record, the request times out instead in these cases: a host is down, a replica is
-    /// stopped, or the client's host is not a seed and has reached no seed. If the cluster has a catalog, the catalog
-    /// must confirm a deletion. The request also times out before the cluster is founded, and while the catalog shows
-    /// that the group awaits its restore.
+    /// Unless the group's deletion is recorded, the request times out instead in these cases: a host is down, a replica
+    /// is stopped, or the client's host is not a seed and has reached no seed. If the cluster has a catalog, the
+    /// catalog must confirm a deletion. The request also times out before the cluster is founded, and while the catalog
+    /// shows that the group awaits its restore.
     UnknownGroup,
     /// The group runs another type of state machine than the client's.
     WrongMachine,

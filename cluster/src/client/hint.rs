@@ -1,5 +1,5 @@
 //! Hints from callers. A caller that has asked the hosts itself can name a leader's host, which saves the first request
-//! a search. A caller that knows a better route can dismiss queued calls.
+//! a search. A caller that has found a better route can make queued calls time out early.
 
 use super::Clients;
 use longboat_raft::{GroupId, History, HostId, Time};
@@ -15,11 +15,11 @@ impl Clients {
         queues.iter().for_each(|retries| retries.dismiss(time));
     }
 
-    /// Sends the next request of the clients of `name` for `group` to `leader`, if they know nothing about the group.
-    /// A wrong host costs an attempt.
+    /// Sends the next request of the clients of `name` for `group` to `leader`, if they know nothing about the group. A
+    /// wrong hint only wastes one attempt.
     #[doc(hidden)]
     pub fn suggest_leader(&self, name: &str, group: GroupId, leader: HostId) {
-        // Only a search considers the epoch of a local replica.
+        // Ignore the hint if this host has a replica: that replica may be of a later epoch, which only a search checks.
         if self.rpc.is_unreachable(leader) || self.rpc.local().is_some_and(|host| host.hosted_replica(group).is_some())
         {
             return;

@@ -19,17 +19,17 @@ pub const NAME_BYTES_MAX: usize = 64;
 const DETAIL_BYTES_MAX: usize = 1 << 10;
 /// Bytes of a request without its name and items.
 const REQUEST_BYTES: usize = 54;
-/// Bytes of a condition.
+/// The encoded size of a condition.
 const CONDITION_BYTES: usize = 8;
-/// Added to the action of a request that has a condition.
+/// The flag in the action byte for a request that has a condition.
 const CONDITIONAL: u8 = 0x10;
-/// Added to the action of a proposal that frees space.
+/// The flag in the action byte for a proposal that frees disk space.
 const DELETION: u8 = 0x20;
-/// Added to the action of a proposal that a retired range must refuse.
+/// The flag in the action byte for a proposal that a retired range must refuse.
 const UNLESS_RETIRED: u8 = 0x40;
-/// Added to the action of a request that has an extension.
+/// The flag in the action byte for a request that includes `extension_ms`.
 const EXTENDED: u8 = 0x80;
-/// Bytes of an extension.
+/// The encoded size of `extension_ms`.
 const EXTENSION_BYTES: usize = 4;
 const MARKS: u8 = DELETION | UNLESS_RETIRED;
 
@@ -47,19 +47,19 @@ pub enum Action {
     Register = 2,
     /// Proposes the items in order.
     Propose = 3,
-    /// Looks the items up at one read index.
+    /// Runs all queries of the request at the same read index.
     Read = 4,
     /// Closes the request's session. The one result is empty. Only external clients send it.
     Close = 5,
 }
 
-/// The place of a command in a session.
+/// A command's client session and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InSession {
     /// A [`SessionCall::Propose`], or a [`SessionCall::Close`] for that action.
     pub call: SessionCall,
-    /// The group's history when the session was registered. In another history, the session ID may belong to another
-    /// client.
+    /// The group's epoch and origin when the session was registered. If the group has been restored or recreated since,
+    /// the same session ID may belong to another client.
     pub history: History,
 }
 
@@ -99,7 +99,7 @@ pub struct Request {
 /// A host's reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// The replica's history, or zero if the request reached no replica.
+    /// The replica's epoch and origin, or zero if the request reached no replica.
     pub history: History,
     /// The leader's host, if the replica knows it and has caught up.
     pub leader: Option<HostId>,
@@ -131,7 +131,7 @@ impl Request {
         if let Some(Condition::Options(options)) = self.condition { options } else { ProposeOptions::default() }
     }
 
-    /// Checks the limits, which hold for local requests too.
+    /// Checks the limits on item count and size, which apply to local requests too.
     pub(super) fn check_size(&self) -> Result<(), Failure> {
         let header = REQUEST_BYTES + NAME_BYTES_MAX + self.condition.map_or(0, |_| CONDITION_BYTES);
         let (count, bytes, limit) = (self.items.len(), self.items_len(), CALL_BYTES_MAX - header);
@@ -160,7 +160,7 @@ impl Request {
             _ => 0,
         };
         let bytes_max = REQUEST_BYTES + CONDITION_BYTES + EXTENSION_BYTES + name.len() + self.items_len();
-        // The size limit has no room for an extension.
+        // `check_size` does not count `extension_ms`, so omit that field if it could make the request too large.
         let extended = if self.extension_ms > 0 && bytes_max <= CALL_BYTES_MAX { EXTENDED } else { 0 };
         let mut out = BytesMut::with_capacity(bytes_max);
         out.put_slice(&[self.action as u8 | condition.map_or(mark, |_| CONDITIONAL) | extended, name.len() as u8]);

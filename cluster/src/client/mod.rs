@@ -76,8 +76,8 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 ///
 /// # Slow requests
 ///
-/// A request is repeated only on evidence, so a slow query runs once, and a large reply crosses a slow link once. The
-/// range store and change streams follow the same rules.
+/// A request is repeated only if there is evidence that it was lost or is not being served, so a slow query runs once,
+/// and a large reply crosses a slow link once. The range store and change streams follow the same rules.
 ///
 /// | Situation | The client |
 /// | --- | --- |
@@ -103,9 +103,10 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// # Outages and overload
 ///
 /// Calls that a group cannot serve now wait in a queue, with reads apart from writes. Only a few of them retry. Once
-/// the group answers, new calls go first, and the queue drains in order with the capacity that is left. A queued call
-/// that has too little time left is passed over. The queue has no limit: it holds the calls that you make within their
-/// timeout. While the client's thread is saturated, it reports the timeouts of queued calls up to several seconds late.
+/// the group answers, new calls go first, and the queue drains in order with the capacity that is left. The queue skips
+/// a call that is too close to its deadline to finish. The queue has no limit: it holds the calls that you make within
+/// their timeout. While the client's thread is saturated, it reports the timeouts of queued calls up to several seconds
+/// late.
 ///
 /// # Sessions
 ///
@@ -140,8 +141,8 @@ impl<S: RemoteMachine> Client<S> {
         self.propose_with(group, command, ProposeOptions::default(), timeout)
     }
 
-    /// Continues a command in a session that has timed out with an unknown outcome. The command is applied once in all,
-    /// however often you resume it, whereas another [`propose`](Self::propose) could apply it twice.
+    /// Continues a command in a session that has timed out with an unknown outcome. The command is applied at most
+    /// once, however often you resume it, whereas another [`propose`](Self::propose) could apply it twice.
     ///
     /// Returns `None` for any other `error`. The request fails with [`ClientErrorKind::SessionExpired`] if the group
     /// has evicted the session or was restored meanwhile. Resume with any client of this type in the same cluster.
@@ -205,8 +206,9 @@ impl<S: RemoteMachine> Client<S> {
     /// Proposes a command that frees space, such as a deletion.
     ///
     /// Unlike [`Client::propose`], it may use the upper half of the hosts' `disk_reserve_bytes`, so that an application
-    /// can shrink its state while other proposals are refused. A session could not be registered then, so it uses none:
-    /// the command is applied at most once, and retried only while no attempt can have been applied.
+    /// can shrink its state while other proposals are refused. A session registration would be refused too, so this
+    /// call uses no session: the command is applied at most once, and retried only while no attempt can have been
+    /// applied.
     pub fn propose_deletion(
         &self,
         group: GroupId,
@@ -399,7 +401,7 @@ impl Clients {
         Self { local: None, rpc: rpc.clone(), routers: Mutex::default() }
     }
 
-    /// The losses that this host knows of, for its external clients.
+    /// The numbers of lost stores and catalogs that this host knows of. The host reports them to its external clients.
     pub fn losses(&self) -> Losses {
         self.local.as_ref().map(Local::losses).unwrap_or_default()
     }
@@ -432,8 +434,8 @@ impl Clients {
     /// Like [`Clients::client`], for a type that may have several names. External clients may propose only the commands
     /// that are `for_clients`.
     ///
-    /// The client is typed by the messages of `S` alone. An external client that lacks the state machine passes those
-    /// [`Messages`] as `S`.
+    /// The client's type depends only on the command, output, query and answer types of `S`. An external client that
+    /// lacks the state machine passes those [`Messages`] as `S`.
     ///
     /// # Errors
     /// Returns the constraint that the name violates.

@@ -19,11 +19,11 @@ use longboat_rsm::retry::{BACKOFF_MS_MAX, BACKOFF_MS_MIN};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Why a call times out in a queue that is moving.
+/// The error text for a call that times out in the queue while other calls are being answered.
 const BACKLOG: &str =
     "it waited behind earlier calls; there is a backlog, or more calls arrive than the hosts can serve";
 
-/// The times of a call.
+/// The start time and the deadlines of a call.
 #[derive(Clone, Copy)]
 pub(super) struct Times {
     pub(super) began: Time,
@@ -33,12 +33,12 @@ pub(super) struct Times {
 }
 
 impl Times {
-    /// Gives `request` its extension for an attempt at `now`, and returns the attempt's timeout.
+    /// Sets the `extension_ms` of `request` for an attempt at `now`, and returns the attempt's timeout.
     pub(super) fn plan_attempt(&self, now: Time, request: &mut Request, timeout: AttemptTimeout) -> Duration {
         request.plan_attempt(timeout.within(self.left_for_attempts(now)), self.left(now))
     }
 
-    /// Whether less than half of the call's time is left, and less than a first attempt may take.
+    /// Whether the remaining time is below both half of the call's timeout and the timeout of a first attempt.
     fn is_late(&self, now: Time) -> bool {
         self.left(now) < AttemptTimeout::FIRST.within(self.left(self.began) / 2)
     }
@@ -63,7 +63,8 @@ pub(super) struct Operation {
     times: Times,
     /// When the call times out if the group has not served it, and no attempt can have been applied.
     unapplied_deadline: Time,
-    /// The permit that lets the next attempt bypass its host's window, and when the call got that permit.
+    /// The permit that exempts the next attempt from the limit on attempts in flight to its host, and when the call got
+    /// that permit.
     place: Option<(Place, Time)>,
     trace: Trace,
     attempt_timeout: AttemptTimeout,
@@ -73,7 +74,7 @@ pub(super) struct Operation {
     caller: Caller,
 }
 
-/// Where the time of a call went.
+/// A breakdown of a call's duration, for the log of slow requests.
 #[derive(Default)]
 struct Trace {
     /// The attempts that were sent.
@@ -155,7 +156,7 @@ impl Operation {
         }
     }
 
-    /// Makes attempts until all items are final. `failed` is the outcome of an attempt that has been made.
+    /// Makes attempts until every item has a final result. `failed` is the outcome of an attempt that has been made.
     ///
     /// The future is kept small, because an outage queues many calls. Their memory is then freed in fragments, which
     /// makes each allocation above 1 KiB several times as expensive with the default allocator.
@@ -245,7 +246,8 @@ impl Operation {
 
     /// Waits in the queue. Afterwards the call holds a permit, unless it is overdue.
     async fn queue(&mut self, retries: &Arc<Retries>, is_unanswered: bool) -> Result<(), RequestError> {
-        // A sequence number that no attempt has used would only block its session.
+        // Release the sequence number if no attempt can have been applied. Keeping it while queued would block later
+        // commands of the session.
         self.lease.take_if(|_| !self.may_have_applied);
         let rank = if self.lease.is_some() { Rank::Blocking } else { Rank::Ordinary };
         let Times { began, attempts_end, deadline } = self.times;
@@ -253,7 +255,8 @@ impl Operation {
         let exit = retries.queue(self.path.rpc().calls(), ticket).await?;
         let now = self.path.now();
         match exit {
-            // A wait behind calls that are served gives the caller no reason to look for another group.
+            // The group is answering, so the caller need not look for another group. Extend the early deadlines to
+            // allow a full attempt.
             Exit::Released(place) => {
                 self.place = Some((place, now));
                 let attempt_end = now.plus_nanos(nanos(self.attempt_timeout.within(Duration::MAX)));
@@ -272,8 +275,9 @@ impl Operation {
         if self.place.is_some() { Ok(()) } else { Err(failure) }
     }
 
-    /// Queues a command if it has little more time left than the last registration took. If the command timed out in
-    /// flight, its session would go out of use, and the next commands would need a registration too.
+    /// Queues a command if its remaining time is less than 1.25 times the duration of the last session registration. If
+    /// the command timed out in flight, its session would be removed from the pool, and the next commands would need a
+    /// registration too.
     async fn queue_if_short_of_time(&mut self) -> Result<(), Failure> {
         let needed = self.path.route.lock().registration_nanos() / 4 * 5;
         if needed <= nanos(self.times.left(self.path.now())) {
@@ -317,7 +321,8 @@ impl Operation {
     /// Sends the remaining items once. An error means that nothing was sent.
     async fn attempt(&mut self) -> Result<Outcomes, Failure> {
         self.request.check_size()?;
-        // Only the group's log can tell what became of an earlier attempt.
+        // An earlier attempt may have been applied. Only a retry that reaches the log can find that out, so a retired
+        // range must not refuse the retry.
         if self.may_have_applied && self.request.condition == Some(Condition::UnlessRetired) {
             self.request.condition = None;
         }
@@ -405,8 +410,8 @@ impl Operation {
         if self.may_have_applied { all } else { 0 }
     }
 
-    /// Takes the session out of use if the command's outcome is unknown. Later commands in that session would let the
-    /// group forget the outcome.
+    /// Removes the session from the pool if the command's outcome is unknown. Later commands in that session would let
+    /// the group forget the outcome.
     fn suspend(&mut self) -> Option<Box<Resumable>> {
         // The range store, which limits its retries, does not resume commands.
         let session = self.session().filter(|_| self.may_have_applied && self.path.patience().is_none())?;

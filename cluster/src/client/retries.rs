@@ -4,10 +4,10 @@
 //! nothing is answered, the newest call is released now and then as a probe, since it has the most time left. Each
 //! answer releases two of the oldest calls, up to a limit on the released calls in flight.
 //!
-//! New calls bypass a queue that is moving. So the backlog gets the capacity that new calls leave, and never less than
-//! the limit on released calls. If new calls queued too, a client that is slower with queued calls would never catch
-//! up. A new call does queue if it must retry. Every second release goes to such a call, so that it does not wait for
-//! the whole backlog.
+//! New calls bypass a queue that is moving, which means that some call was answered recently. So the backlog gets the
+//! capacity that new calls leave, and never less than the limit on released calls. If new calls queued too, a client
+//! that is slower with queued calls would never catch up. A new call does queue if it must retry. Every other call that
+//! the queue releases is such a new call, so that it does not wait for the whole backlog.
 //!
 //! A client may have a queue for each of thousands of groups. So those queues share their permits, and take turns to
 //! probe.
@@ -39,7 +39,7 @@ const RELEASED: usize = 512;
 const OVERDUE: usize = 128;
 const OVERDUE_STEP: Duration = Duration::from_secs(2);
 const OVERDUE_STEPS_MAX: u64 = 6;
-/// The queue counts as moving for this long after an answer.
+/// For this long after a call is answered, the queue counts as moving rather than stalled.
 const MOVING: Duration = Duration::from_secs(1);
 
 /// The calls that wait for the same thing. The `Default` value is the budget that a client's queues share.
@@ -51,7 +51,8 @@ pub struct Retries {
 
 #[derive(Debug, Default)]
 enum Role {
-    /// The budget that several queues share. It counts their permits, and their probing tasks wait in its queue.
+    /// The budget that several queues share. It counts the retry permits that those queues have handed out, and their
+    /// probing tasks wait in its queue.
     #[default]
     Budget,
     Within(Arc<Retries>),
@@ -68,7 +69,7 @@ struct State {
     has_prober: bool,
     /// The calls that have left the queue, and whose next attempt has not ended.
     released: usize,
-    /// In a budget, the queues that have a prober.
+    /// In a shared budget, the number of its queues that run a probing task.
     sharers: usize,
     /// The duration of the slowest recent attempt. The value decays with each answer.
     slowest: Duration,
@@ -76,7 +77,8 @@ struct State {
     answer: Option<(Time, Duration)>,
     /// When the queue last began to move. The calls that began earlier are the backlog.
     moving_since: Time,
-    /// Whether the next release passes over the backlog.
+    /// Alternates with each release. While set, the queue prefers a call that began after `moving_since` to the older
+    /// calls.
     skips_backlog: bool,
 }
 
@@ -85,7 +87,7 @@ struct State {
 pub enum Exit {
     /// Another call has been answered.
     Released(Place),
-    /// The call is to find out whether the obstacle has gone.
+    /// The call is retried as a probe, to test whether calls are being answered again.
     Probe(Place),
     /// The call's deadline or `patience_end` has passed, or the call was dismissed.
     Overdue,
@@ -229,7 +231,8 @@ impl Retries {
         dismissed.into_iter().for_each(|waiter| waiter.wake(Exit::Overdue));
     }
 
-    /// Ends the calls at their deadlines, from `due` on, until the queue is empty or another task takes over.
+    /// Times out the queued calls at their deadlines, from `due` on, until the queue is empty or another task takes
+    /// over.
     ///
     /// The calls end in small batches, because a timeout costs about as much as a call that is served. On a thread that
     /// cannot do both, new calls go first. The batches grow with the delay, so that a lasting overload cannot defer the
@@ -272,7 +275,8 @@ impl Retries {
             let (answered_at, took) = answer.unwrap_or_default();
             quiet_since = quiet_since.max(answered_at);
             let quiet = Duration::from_nanos(calls.clock().now().nanos_since(quiet_since));
-            // A budget never slows down, or groups that stay unavailable would delay a group that has come back.
+            // A shared budget never lengthens its pause between probes. Otherwise groups that stay unavailable would
+            // delay a group that has come back.
             let is_budget = matches!(self.role, Role::Budget);
             let pause_max = if is_budget { PROBE_PAUSE_MIN } else { PROBE_PAUSE_MAX };
             calls.sleep((quiet / 8).max(took).clamp(PROBE_PAUSE_MIN, pause_max)).await?;
@@ -307,8 +311,8 @@ impl State {
         !self.queue.is_empty() && self.answer == answer
     }
 
-    /// Takes the oldest call that has at least twice the time left that attempts take. A call that ran out of time in
-    /// flight would end with an unknown outcome, and would release no further call.
+    /// Dequeues the oldest call whose remaining time is at least twice the duration of the slowest recent attempt. A
+    /// call that ran out of time in flight would end with an unknown outcome, and would release no further call.
     fn take_oldest(&mut self, now: Time) -> Option<Waiter> {
         let needed = 2 * self.slowest;
         self.skips_backlog = !self.skips_backlog;
@@ -316,8 +320,8 @@ impl State {
         new.or_else(|| self.queue.take_oldest(now, needed)).inspect(|_| self.released += 1)
     }
 
-    /// Takes a few calls that are past their `patience_end`. Only a few leave at a time, because most find no other
-    /// route and return.
+    /// Dequeues a few calls that are past their `patience_end`. Only a few leave at a time, because most find no other
+    /// route and are queued again.
     fn take_impatient(&mut self, now: Time) -> Vec<Waiter> {
         if self.is_moving(now) { Vec::new() } else { self.queue.take_impatient(now, PLACES) }
     }

@@ -1,7 +1,7 @@
 //! What a host's clients know about one group: where to send requests, and the sessions that they share.
 //!
-//! Hosts are only hints here: a wrong hint costs an attempt. Invariant: a session's sequence number is leased to one
-//! command, and never leased again.
+//! Hosts are only hints here: a wrong hint only wastes one attempt. Invariant: a session's sequence number is leased to
+//! one command, and never leased again.
 
 use super::message::{Action, Cause, Condition, Failure, InSession, Request};
 use super::retries::Retries;
@@ -22,14 +22,15 @@ pub(super) type SharedRoute = Arc<Mutex<Route>>;
 
 #[derive(Default)]
 pub(super) struct Route {
-    /// The highest epoch in any reply, or of the local replica, since the last event that `losses` counts.
+    /// The highest epoch in any reply, or of the local replica, since a store or the catalog was last lost.
     epoch: GroupEpoch,
     losses: Losses,
     target: Option<HostId>,
     /// Hosts, and until when they are avoided.
     avoided: Vec<(HostId, Time)>,
     sessions: SmallVec<Session, 1>,
-    /// The number of sessions ever added. Their IDs may repeat in another history.
+    /// The number of sessions ever added. It serves as a session's key, because session IDs may repeat after the group
+    /// is restored or recreated.
     added: u64,
     registration_nanos: u64,
     troubles: Vec<Trouble>,
@@ -37,8 +38,8 @@ pub(super) struct Route {
     pub(super) registration: Flight,
 }
 
-/// Calls that a group tends to serve or refuse alike. With a full disk, for example, it serves only reads and
-/// deletions.
+/// A class of calls that a group tends to either all serve or all refuse. With a full disk, for example, it serves only
+/// reads and deletions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Read,
@@ -90,7 +91,7 @@ pub(super) struct HeldLease {
 }
 
 impl HeldLease {
-    /// Leases a number, if a session of the route has one.
+    /// Leases a sequence number, if one of the route's sessions has a free one.
     pub(super) fn take(route: &SharedRoute) -> Option<Self> {
         Self::take_locked(route, &mut route.lock(), 1)
     }
@@ -212,7 +213,7 @@ impl Route {
         (self.epoch, self.target, self.sessions) = (GroupEpoch::default(), None, SmallVec::new());
     }
 
-    /// Leases numbers in the first session whose window has them.
+    /// Leases `count` sequence numbers from the first session that has that many free.
     fn lease(&mut self, count: usize) -> Option<Lease> {
         self.sessions.iter_mut().find_map(|Session { key, history, state }| {
             let series = state.begin_many(count)?;
@@ -270,7 +271,7 @@ impl Flight {
         (Pending::new(completion, self.waiters - 1), self.waiters == 1)
     }
 
-    /// Wakes the waiters. Take the flight out of its route first.
+    /// Wakes the waiters. Remove this `Flight` from its route before the call.
     pub(super) fn finish(self, outcome: Result<(), Failure>) {
         if let Some(completion) = self.completion {
             completion.complete(0, std::iter::repeat_n(Ok(outcome), self.waiters as usize));

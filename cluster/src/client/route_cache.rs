@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 /// The most cached routes. When there are more, those without a request in flight are dropped.
 const ROUTES_MAX: usize = 256 << 10;
-/// The size at which a stripe first drops the routes of deleted groups. The next sweep is due at twice the size that
-/// remains.
+/// The number of routes at which a stripe (one lock's part of the cache) first drops the routes of deleted groups. The
+/// next sweep is due at twice the size that remains.
 const SWEEP_ROUTES_MIN: usize = 128;
 
 pub(super) struct RouteCache(Box<[Mutex<Stripe>]>);

@@ -38,12 +38,13 @@ pub(super) struct Router {
     /// See [`Client::limit_unapplied_retries`](super::Client::limit_unapplied_retries).
     pub(super) patience: OnceLock<Duration>,
     /// The state machine's [`EnqueueReads`](super::server::EnqueueReads), if the clients are typed only by its
-    /// [messages](super::Messages). A replica takes commands by the types of the messages, but queries by its own type.
+    /// [messages](super::Messages). Commands can be submitted to a replica with only the message types, but queries
+    /// need the real state machine type.
     pub(super) enqueue_reads: OnceLock<Box<dyn Any + Send + Sync>>,
     pub(super) versions: CommandVersions,
 }
 
-/// The way to one group.
+/// A router together with its cached route to one group.
 #[derive(Clone)]
 pub(super) struct Path {
     router: Arc<Router>,
@@ -72,7 +73,8 @@ impl Router {
 
     /// Gets or creates a route.
     pub(super) fn route(&self, group: GroupId) -> SharedRoute {
-        // The route of a later epoch keeps its clients away from superseded replicas.
+        // Keep a route whose epoch is later than the deleted one, because it keeps clients away from superseded
+        // replicas.
         self.routes.get_or_add(group, |group, route| {
             let deleted = self.rpc.local().and_then(|host| host.factories.deleted(group));
             deleted.is_some_and(|deleted| deleted.history().epoch() >= route.lock().epoch())
@@ -117,7 +119,7 @@ impl Router {
         (leader == own || !is_being_replaced(&replica)).then_some((replica, leader))
     }
 
-    /// Whether the local replica would be given `request`.
+    /// Whether the local replica passes the server's checks for `request`.
     pub(super) fn serves(&self, replica: &GroupShared, request: &Request) -> bool {
         self.local.as_ref().is_some_and(|local| local.server.check(&self.name, replica, request).is_ok())
     }
@@ -179,7 +181,8 @@ impl Path {
         Box::pin(self.within(outcome, timeout, "searching for the group")).await.map(|()| None)
     }
 
-    /// What `target` must confirm before it gets `request`. This host's own replica checks for itself.
+    /// The command versions that `target` must confirm as finalized before `request` is sent to it. This host's own
+    /// replica checks for itself.
     pub(super) fn unconfirmed(&self, target: HostId, request: &Request) -> Option<Needs> {
         let rpc = Some(self.rpc()).filter(|rpc| rpc.local_id() != Some(target))?;
         self.router.versions.unconfirmed(rpc.local().map(|host| &host.factories), request)
@@ -242,7 +245,7 @@ impl Path {
         Request::new(action, self.group, self.route.lock().epoch())
     }
 
-    /// Waits for shared work, which may outlast the request.
+    /// Waits for a shared search or session registration, which may outlast the request.
     async fn within(
         &self,
         outcome: Pending<Result<(), Failure>>,
@@ -255,7 +258,7 @@ impl Path {
     }
 
     /// Makes one attempt at `target`, and updates the route. An attempt that is slow but not lost may last for `limit`.
-    /// The timeout of a brief attempt says nothing about the host.
+    /// `is_brief` marks an attempt that had little time, so its timeout is not blamed on the host.
     pub(super) async fn send(
         &self,
         target: HostId,
@@ -393,8 +396,8 @@ impl Path {
         })
     }
 
-    /// Asks the local host, or else any that can be reached, what is on record about the group. Returns `None` without
-    /// an answer.
+    /// Asks the local host, or else any that can be reached, whether the group is recorded as deleted or as awaiting a
+    /// restore. Returns `None` without an answer.
     async fn ask_any<M: Method<Reply: From<bool>>>(&self, question: &M, timeout: Duration) -> Option<M::Reply> {
         let rpc = self.rpc();
         if rpc.local().is_some_and(|host| host.factories.is_catalog(self.group)) {

@@ -28,7 +28,7 @@ const READY_WAIT: Duration = Duration::from_secs(1);
 /// The most that a remote request's timeout is shortened, so that its reply arrives in time.
 const REPLY_MARGIN_MAX: Duration = Duration::from_millis(250);
 
-/// Judges an encoded command.
+/// Decides whether an external client may propose an encoded command.
 pub type CommandFilter = fn(&[u8]) -> bool;
 
 /// [`enqueue_reads`] for a state machine whose answers are `A`.
@@ -107,7 +107,8 @@ impl Server {
         };
         match admit() {
             Ok((replica, machine, mut request)) => {
-                // The endpoint counts an answer only as a reply, so the answer must not wait in a queue.
+                // The endpoint for external clients accounts for a query's result only once it is sent as a reply, so
+                // the result must not wait in a task queue.
                 let (group, is_eager) = (request.group, call.is_external() && request.action == Action::Read);
                 let task = async move {
                     let call = match request.action {
@@ -119,8 +120,8 @@ impl Server {
                     let remaining = call.remaining();
                     let margin = (remaining / 10).min(REPLY_MARGIN_MAX);
                     if request.action == Action::Read {
-                        // A running lookup must not end before its call, or the caller would start it on another
-                        // replica.
+                        // A running query must not time out here before the remote call does, or the caller would start
+                        // it on another replica.
                         request.extension_ms = request.extension_ms.saturating_add(margin.as_millis() as u32 + 1);
                     }
                     let reply = run(replica, machine, request, remaining - margin).await;
@@ -175,7 +176,7 @@ impl Server {
         self.check(name, &replica, request).map(|machine| (replica, machine))
     }
 
-    /// Checks a replica's type and history against the request.
+    /// Checks a replica's state machine type, epoch and origin against the request.
     pub(super) fn check(&self, name: &str, replica: &GroupShared, request: &Request) -> Result<MachineType, Failure> {
         replica.check_open().map_err(Failure::refused)?;
         if replica.witness {
@@ -313,8 +314,9 @@ async fn propose<S: RemoteMachine>(
     // A replica that has not heard of the expected term yet would refuse a valid command.
     let is_behind = request.options().expected_term.is_some_and(|term| replica.published.term() < term);
     if is_behind || (request.session.is_none() && !is_ready(replica)) {
-        // A cut-off or lagging replica would hold the command until its deadline, so a read goes first. Unlike a
-        // command, the read can be abandoned safely. The read also hastens an election.
+        // A cut-off or lagging replica would leave the command pending until its deadline, so first test the replica
+        // with a read index request. Unlike a command, the read can be abandoned safely. The read also hastens an
+        // election.
         let begun = replica.host.clock.now();
         let read = replica.enqueue_read_index(replica.deadline_after(timeout.min(READY_WAIT)));
         read.map_err(Failure::refused)?.await.map_err(Failure::refused)?;

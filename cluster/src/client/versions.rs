@@ -31,7 +31,7 @@ struct Declared {
     of_command: Box<CommandVersion>,
 }
 
-/// The versions that a request needs, by each factory that its group may have.
+/// The command versions that a request needs, for each factory that may manage its group.
 pub(super) struct Needs {
     group: GroupId,
     versions: Vec<(String, u32)>,
@@ -125,8 +125,8 @@ impl Needs {
         is_finalized.then_some(()).ok_or_else(refusal)
     }
 
-    /// Whether `finalized` covers the versions that the request needs from `factory`. If this host does not know
-    /// `factory`, the versions for all factories count, because a declaration may have misnamed the factory.
+    /// Whether `finalized` is at least as high as all versions that the request needs from `factory`. If this host does
+    /// not know `factory`, the versions for all factories count, because a declaration may have misnamed the factory.
     fn are_met(&self, factory: &str, finalized: u32) -> bool {
         let is_known = self.versions.iter().any(|(name, _)| name == factory);
         self.versions.iter().filter(|(name, _)| !is_known || name == factory).all(|(_, needed)| *needed <= finalized)

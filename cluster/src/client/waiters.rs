@@ -1,6 +1,6 @@
-//! The calls in a queue of [`Retries`](super::Retries), ordered both by turn and by deadline.
+//! The calls in a queue of [`Retries`](super::Retries), indexed both by queue position and by deadline.
 //!
-//! Invariant: both orders have the same calls.
+//! Invariant: both indexes contain the same calls.
 
 use longboat_engine::calls::nanos;
 use longboat_raft::Time;
@@ -10,13 +10,14 @@ use std::time::Duration;
 /// Where a call joins the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
-    /// The call holds something that other calls may need. So it is released first, and is also used as a probe.
+    /// The call holds a resource that other calls may wait for, such as a session's sequence number. So it is released
+    /// first, and is also used as a probe.
     Blocking,
     /// Behind the calls that began earlier.
     Ordinary,
 }
 
-/// The terms on which a call queues.
+/// The priority and the time limits of a queued call.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     /// Where the call joins the queue.
@@ -69,7 +70,7 @@ impl<T> Waiters<T> {
         self.by_deadline.insert((ticket.deadline, turn));
     }
 
-    /// The first call that has the `needed` time left, or nearly all of its time.
+    /// Dequeues the first call that still has the `needed` time left, or nearly all of its timeout.
     pub(super) fn take_oldest(&mut self, now: Time, needed: Duration) -> Option<T> {
         self.take_first_from((Rank::Blocking, Time::ZERO, 0), now, needed)
     }

@@ -38,7 +38,7 @@ impl Window {
         self.begun.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Lets further calls in, whatever the outcome of the attempt.
+    /// Records the end of an attempt, successful or not, and releases queued calls.
     pub(super) fn end(&self, number: u64, now: Time, took: Duration) {
         self.ended.fetch_max(number, Ordering::Relaxed);
         let spare = if self.used() < BACKLOG_WINDOW { BACKLOG_WINDOW } else { 0 };

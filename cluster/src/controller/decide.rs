@@ -1,4 +1,5 @@
-//! The controller's decisions, as a pure function of a survey's differences, the policy and how long each has lasted.
+//! The controller's decisions, as a pure function of the policy, the differences from it that a survey has found, and
+//! how long each difference has lasted.
 
 use super::ControllerWait;
 use super::failed::{self, Discard, Failures};
@@ -12,7 +13,7 @@ use longboat_raft::{GroupId, HostId, ReplicaKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The most groups that a wait names.
+/// The most group IDs that a `ControllerWait` lists.
 const NAMED_MAX: usize = 10;
 
 /// What a decision is based on, besides the layout.
@@ -41,12 +42,12 @@ pub(super) struct Decision {
     pub(super) is_outage: bool,
 }
 
-/// Whether the policy gives up a host or a replica after this time.
+/// Whether a host or replica that has been down for `elapsed` is due for replacement under the policy.
 pub(super) fn is_overdue(policy: &Policy, elapsed: Duration) -> bool {
     policy.repair_after.is_some_and(|delay| elapsed >= delay)
 }
 
-/// Tells the planner which differences to end now, and plans.
+/// Marks in `layout` which differences from the policy to correct now, and runs the planner.
 pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decision, PlanError> {
     let (Inputs { policy, catalog, differences, downtimes, .. }, mut waiting) = (inputs, Vec::new());
     if let Some(down) = outage(layout, inputs) {
@@ -68,7 +69,8 @@ pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decisio
     let failed =
         failed::give_up(layout, differences, (policy, &inputs.failures), inputs.progress_timeout, &mut waiting);
     failed::mark_rebuildable(layout, differences, &failed);
-    // The catalog is planned separately: it does not count as load, and does not wait for its turn.
+    // The catalog is planned separately: it does not count as load, and its repair does not wait for the repair of
+    // other hosts.
     let own = layout.groups.remove(catalog);
     let mut plan = plan_groups(layout, inputs, &mut waiting)?;
     let replacing = being_replaced(layout, &plan).into_iter().collect();
@@ -104,7 +106,7 @@ fn outage(layout: &Layout, Inputs { catalog, downtimes, unseen, .. }: &Inputs<'_
     (!down.is_empty() && down.len() >= up.len()).then_some(down)
 }
 
-/// Marks the members of the hosts that are given up as lost, one host or zone at a time, and plans.
+/// Marks the members on hosts whose repair delay is over as lost, one host or zone at a time, and runs the planner.
 fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<ControllerWait>) -> Result<Plan, PlanError> {
     let (Inputs { policy, downtimes, .. }, holders) = (inputs, hosts_with(layout, None, |_| true));
     // A leaderless group with a member on an emptied host may need that host's former directory back. Putting the
@@ -119,14 +121,15 @@ fn plan_groups(layout: &mut Layout, inputs: &Inputs<'_>, waiting: &mut Vec<Contr
     }
     let overdue = downtimes.iter().filter(|(host, downtime)| holders.contains(host) && is_overdue(policy, **downtime));
     let mut overdue: Vec<_> = overdue.map(|(host, _)| *host).collect();
-    // A repair must not wait for a zone to return. Balancing while a host is down would fill the others twice.
+    // A repair must not wait for a zone to return. Balancing while a host is down would add replicas to the other hosts
+    // twice: once for balance, and again for the repair.
     let balance = policy.balance && overdue.is_empty() && !awaits_directory;
     let options = PlanOptions { replicas: None, min_zones: Some(1), balance };
     overdue.sort_by_key(|host| std::cmp::Reverse(downtimes[host]));
     // Stalled moves to a host may use up its limit of concurrent moves permanently.
     let stalled: BTreeSet<_> = layout.groups.values().filter_map(|group| group.stalled).collect();
-    // The next host gets its turn once every possible move for the earlier hosts has begun. Those moves need not have
-    // finished.
+    // The repair of the next host starts once every possible move for the earlier hosts has begun. Those moves need not
+    // have finished.
     loop {
         let zone = overdue.first().map(|first| (*first, layout.hosts[first].zone.clone()));
         let is_next = |host: &mut HostId| {

@@ -1,9 +1,10 @@
-//! Gives up the replicas that have failed, are stuck or never started on a live host, and those of a host that keeps
-//! crashing.
+//! Decides to replace the replicas that have failed, are stuck or never started on a live host, and those of a host
+//! that keeps crashing.
 //!
 //! Invariants:
-//! - A group keeps all its failed replicas if two replicas fail alike, or if a replica has found an invariant
-//!   violation. The cause is then likely in the group's commands or state, and would strike a new replica too.
+//! - A group keeps all its failed replicas if two replicas fail with the same kind of fault, or if a replica has found
+//!   an invariant violation. The cause is then likely in the group's commands or state, and would strike a new replica
+//!   too.
 //! - A replica that is stuck may recover, so it is only ever moved, and only to a sound host.
 //! - A survey only nominates a replica for deletion. Its host decides, after asking the group (`placement/abandon.rs`).
 
@@ -35,8 +36,8 @@ pub(super) fn stuck(layout: &Layout, differences: &BTreeMap<GroupId, Vec<Differe
     stuck
 }
 
-/// Evicts the replicas whose delay is over, so that they move to another host. Returns the failed replicas among the
-/// evicted replicas.
+/// Evicts the replicas whose repair delay is over, so that they move to another host. Returns the failed replicas among
+/// the evicted replicas.
 pub(super) fn give_up(
     layout: &mut Layout,
     differences: &BTreeMap<GroupId, Vec<Difference>>,
@@ -54,7 +55,8 @@ pub(super) fn give_up(
     for (id, group) in layout.groups.iter_mut().filter(|(_, group)| group.machine_type.is_some()) {
         let found = differences.get(id).map_or(&[][..], Vec::as_slice);
         let faults = Vec::from_iter(found.iter().filter_map(|difference| difference.fault()));
-        // A lost member is repaired at once. Its absence must not count against its replacement.
+        // Skip hosts with a lost member, which is repaired at once. The time that it was absent must not count as a
+        // failure of its replacement on the same host.
         let has_lost = |host| group.members.iter().any(|it| it.host == host && it.state == MemberState::Lost);
         let unavailable = group.members.iter().filter(|it| it.state == MemberState::Unavailable && is_up(it.host));
         let absent = unavailable
@@ -97,7 +99,7 @@ pub(super) fn give_up(
             let unreliable = unreliable_for(group, &layout.hosts);
             evict(group, host, &unreliable);
         }
-        // A new member is there because no better host was free.
+        // Leave a joining member on a crashing host: it was placed there because no better host was free.
         let mut on_crashing = group.members.iter().filter(|it| it.change.is_none() && crashing.contains(&it.host));
         if let (Some(only), None) = (on_crashing.next().copied(), on_crashing.next()) {
             evict(group, only.host, &crashing);
@@ -127,7 +129,7 @@ fn unreliable_for(group: &GroupLayout, hosts: &BTreeMap<HostId, HostLayout>) -> 
 /// Marks the failed replicas that could be deleted, and then repaired in place like a replica that its host has lost.
 ///
 /// A rebuild needs the host's factory, which may be what has failed. So no replica is marked while the same factory is
-/// rebuilding other replicas on that host. Two more signs point to the factory: the replica could not start, or the
+/// rebuilding other replicas on that host. Two more signs suggest a broken factory: the replica could not start, or the
 /// rebuild of another replica fails or stalls. With one sign, a replica is marked only if the factory runs some replica
 /// on that host. With both signs, the replica is kept.
 pub(super) fn mark_rebuildable(
@@ -165,7 +167,8 @@ pub(super) fn mark_rebuildable(
                 (true, true) => false,
                 _ => working.contains(&(host, Some(machine))),
             };
-        // Otherwise two spares that both fail would take turns for ever.
+        // Once a move has failed, exclude all unreliable hosts. Otherwise two failing spare hosts would be tried
+        // alternately for ever.
         let has_move_failed = layout.hosts.values().any(|other| other.record.barred.contains(machine));
         let excluded = if has_move_failed { unreliable_for(group, &layout.hosts) } else { Vec::new() };
         can_rebuild.then_some((id, host, excluded))

@@ -1,8 +1,8 @@
 //! What one host's controller has observed over time: how long each host has been down or stable, and how long ago each
 //! failed replica was found.
 //!
-//! The history's clock runs only while the controller can act. So hosts that go down in an outage get the whole repair
-//! delay after the outage, and recurring outages do not postpone a repair for ever.
+//! The clock of these observations runs only while the controller can act. So hosts that go down in an outage get the
+//! whole repair delay after the outage, and recurring outages do not postpone a repair for ever.
 
 use crate::identity::Departures;
 use crate::planner::{Hindrance, Layout};
@@ -19,8 +19,8 @@ const CRASH_WINDOW_MIN: Duration = Duration::from_secs(30);
 /// A host's store, and the host's incarnation.
 pub(super) type Incarnation = (StoreId, u64);
 
-/// How long each host that does not answer has been down, with what remains of its earlier absences. `Duration::MAX` if
-/// an operator has declared it lost.
+/// How long each host that does not answer has been down, including the downtime carried over from its earlier
+/// absences. `Duration::MAX` if an operator has declared it lost.
 pub(super) type Downtimes = BTreeMap<HostId, Duration>;
 
 #[derive(Default)]
@@ -40,8 +40,8 @@ pub(super) struct History {
 struct Host {
     /// When the host was first found down. `None` while the host answers.
     down_since: Option<Duration>,
-    /// The total of the host's earlier downtimes, capped at the repair delay, minus the uptime in between. So brief
-    /// returns do not postpone the host's repair.
+    /// The total of the host's earlier downtimes, capped at the repair delay, minus the uptime in between. So a host
+    /// that comes back only briefly does not postpone its repair.
     missed: Duration,
     /// When the host last became reachable again.
     returned_at: Duration,
@@ -50,7 +50,8 @@ struct Host {
     incarnation: Option<Incarnation>,
     /// The times of the host's last restarts after a crash.
     restarts: VecDeque<Duration>,
-    /// The first of the restarts that have followed each other within the window.
+    /// When the current series of crashes began. In a series, each restart follows the previous one within the crash
+    /// window.
     crashing_since: Duration,
 }
 

@@ -1,5 +1,5 @@
-//! Ends the decommissions that no host has run for the repair delay. The delay gives an operator time to undo a
-//! decommission.
+//! Finishes or undoes each interrupted decommission, once no host has worked on it for the length of the repair delay.
+//! The delay gives an operator time to undo a decommission.
 //!
 //! The catalog decides how each decommission ends. A host that the catalog records as leaving is emptied and retired,
 //! unless too few hosts or zones would remain. A host that the catalog records as active stays.
@@ -33,7 +33,8 @@ impl Interrupted {
         Self { node, pool, since: BTreeMap::new(), task: Arc::default() }
     }
 
-    /// Takes over one overdue decommission if `may_act` is set. Returns the waits for the remaining decommissions.
+    /// Takes over one overdue decommission if `may_act` is set. Returns a status entry for each decommission that no
+    /// host was running.
     pub(super) async fn review(
         &mut self,
         summary: &Summary,

@@ -4,9 +4,10 @@
 //!
 //! Invariants:
 //! - Each step is conditional on an epoch and a change ID, so a controller that has lost the leadership does no harm.
-//! - It acts only while most of the hosts that have replicas answer, and gives up one host or zone at a time.
-//! - A host or a failed replica is given up only after one host's controller has missed it for the whole repair delay.
-//!   A host's absences add up, less the time for which it was back. The time of an outage does not count.
+//! - It acts only while most of the hosts that have replicas answer, and replaces the replicas of only one host or zone
+//!   at a time.
+//! - A host or a failed replica is replaced only after one host's controller has seen it down for the whole repair
+//!   delay. A host's absences add up, less the time for which it was back. The time of an outage does not count.
 //! - It removes no voter of an application's group without a replacement, unless an operator has asked for that.
 //! - It retires a host only to finish an operator's decommission.
 
@@ -29,12 +30,12 @@ use longboat_io::Spawner;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
 
-/// What this host's tasks publish.
+/// The state that this host's controller tasks share with the rest of the node.
 #[derive(Default)]
 pub(crate) struct Published {
     admitter: OnceLock<Arc<replace::Admitter>>,
     status: Mutex<ControllerStatus>,
-    /// The history from this host's last term as the controller.
+    /// The downtimes and failures that this host observed when it was last the controller.
     history: Mutex<history::History>,
 }
 

@@ -19,8 +19,8 @@ pub(super) fn idle(timing: &Timing, last: Duration, elapsed: Duration) -> Durati
     (elapsed * IDLE_SHARE).min(2 * last).clamp(timing.survey_interval, INTERVAL_MAX)
 }
 
-/// The interval after a survey that took `elapsed` and found work. The next survey comes earlier if the steps run out.
-/// `last` is the previous result.
+/// The interval after a survey that took `elapsed` and found work. The next survey comes earlier if all planned steps
+/// have finished. `last` is the previous result.
 pub(super) fn busy(timing: &Timing, last: Duration, elapsed: Duration) -> Duration {
     (elapsed * BUSY_SHARE).min(timing.survey_interval.max(2 * last))
 }

@@ -1,7 +1,7 @@
 //! Hands a host ID to a replacement machine at a new address, on all hosts at once.
 //!
 //! Invariants:
-//! - A host that is connected to the old machine changes nothing.
+//! - A host that is still connected to the old machine does not accept the new address.
 //! - No host keeps an address at which no machine has answered under that ID.
 
 use crate::rpc::Method;

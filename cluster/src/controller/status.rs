@@ -36,7 +36,7 @@ pub struct ControllerStatus {
     pub waiting: Vec<ControllerWait>,
     /// The last failure since a step finished. Failed steps are planned again.
     pub problem: Option<String>,
-    /// Health shows these as findings.
+    /// Problems of hosts, which the health report shows as findings.
     #[serde(skip)]
     pub(crate) troubles: Vec<Trouble>,
 }
@@ -106,7 +106,8 @@ pub enum ControllerWait {
         /// The first ten of these groups.
         groups: Vec<GroupId>,
         /// The seconds until the first replica is rebuilt. `None` if the replicas are kept. They are kept if the policy
-        /// forbids repairs, two replicas of a group have failed alike, or a replica has found an invariant violation.
+        /// forbids repairs, two replicas of a group have the same kind of fault, or a replica has found an invariant
+        /// violation.
         remaining_s: Option<u64>,
     },
     /// Groups have lost their spread over the zones. No host that could restore the spread has been up for the repair

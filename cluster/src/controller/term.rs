@@ -25,7 +25,8 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// What a probe finds. A survey is due whenever it changes.
+/// The result of a probe, which is a quick check of the policy and the hosts. A full survey is due whenever this result
+/// changes.
 #[derive(PartialEq)]
 struct Probe {
     policy: Policy,
@@ -46,7 +47,7 @@ pub(super) struct Controller {
     survey_due: Duration,
     /// The interval after the last survey, if that survey found nothing to do or wait for. Otherwise zero.
     idle_interval: Duration,
-    /// The wait that the last survey's duration calls for while there is work.
+    /// The interval between surveys while there is work, derived from the last survey's duration.
     busy_interval: Duration,
     history: History,
     /// The hosts that answered the last survey only through other hosts. These hosts fail every probe, but are not
@@ -55,7 +56,7 @@ pub(super) struct Controller {
     /// The hosts that have left or are leaving, as of the last probe.
     departures: Departures,
     interrupted: Interrupted,
-    /// The waits for interrupted decommissions, as of the last probe.
+    /// The status entries for interrupted decommissions, as of the last probe.
     decommissions: Vec<ControllerWait>,
     status: ControllerStatus,
 }
@@ -155,8 +156,8 @@ impl Controller {
         self.busy_interval = pace::busy(self.node.timing(), self.busy_interval, elapsed);
         self.survey_due = match progress.running + progress.remaining + discards.len() {
             _ if is_outage => started,
-            // No probe shows an election, a change of a replica, the removal of a stray replica or the death of a host
-            // that is cut off.
+            // Survey again soon, because a probe cannot detect an election, a change of a replica, the removal of a
+            // stray replica or the death of a host that is cut off.
             0 if awaits_group => self.now() + self.node.timing().survey_interval.max(self.busy_interval),
             0 => {
                 self.idle_interval =
@@ -165,7 +166,7 @@ impl Controller {
             }
             _ => self.now() + self.busy_interval,
         };
-        // A replica is deleted only when its replacement is among the next steps towards its host.
+        // Delete a failed replica only if few steps are queued for its host, so that its replacement starts soon.
         let mut waiting = BTreeMap::new();
         for (host, discard) in &discards {
             let waiting = waiting.entry(*host).or_insert_with(|| self.steps.queued_for(*host));
@@ -251,8 +252,8 @@ impl Controller {
             host.zone = host.zone.take().or_else(|| survey.zone(*id).filter(|_| is_unprobed).map(str::to_owned));
         }
         let progress_timeout = self.node.timing().progress_timeout;
-        // A late member can start and vote without a quorum, and its replacement could not. However, the member's host
-        // may never start it.
+        // Wait for a member that has not started yet: it can start and vote even if its group has no quorum, whereas a
+        // replacement needs a quorum. However, the member's host may never start it.
         let patience = delay_of(policy).max(progress_timeout);
         for (id, replica) in &found.late {
             let members = layout.groups.get_mut(id).into_iter().flat_map(|group| &mut group.members);
@@ -307,7 +308,7 @@ impl Controller {
         Ok(decision)
     }
 
-    /// Updates the delays in the status.
+    /// Updates the remaining repair delays that the status shows.
     fn count_down(&mut self, policy: &Policy) {
         let downtimes = self.history.downtimes(&self.departures);
         for wait in &mut self.status.waiting {

@@ -130,7 +130,7 @@ impl ClusterError {
         if local.awaits_cluster() { Self::NotFounded } else { Self::NoCatalog }
     }
 
-    /// The refusal of `host`, if it belongs to another cluster than `local` does.
+    /// The error for the refused connection with `host`, if it belongs to another cluster than `local` does.
     pub(crate) fn of_foreign(local: &HostShared, host: HostId) -> Option<Self> {
         match local.link_fault(host).filter(LinkFault::is_foreign)? {
             LinkFault::Refused(reason, _) => Some(Self::Refused { host, reason }),

@@ -77,7 +77,7 @@ pub enum PlacementError {
     /// The group has no member on the host.
     #[error("the group has no member on host {0}")]
     NoMemberOn(HostId),
-    /// The request was conditional on another membership.
+    /// The group's membership is no longer the one that the request expected.
     #[error("the membership's change ID is {current}, not {expected}; read the membership again")]
     MembershipChanged {
         /// The change ID in the request.

@@ -1,5 +1,5 @@
-//! The public handle for operations on a whole cluster. Its subjects add their methods here or in their own
-//! directories.
+//! The public handle for operations on a whole cluster. Each feature defines its methods either here or in its own
+//! directory.
 
 mod placement;
 mod rebalance;

@@ -16,8 +16,8 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 impl Cluster {
-    /// Moves replicas until the hosts are even and each group is spread over the zones. Also replaces lost replicas,
-    /// and continues to empty the hosts that are being decommissioned. Resolves when nothing is left to do.
+    /// Moves replicas until the hosts are evenly loaded and each group is spread over the zones. Also replaces lost
+    /// replicas, and continues to empty the hosts that are being decommissioned. Resolves when nothing is left to do.
     ///
     /// Only groups that have a factory move. Any host can make this call, even while another host does. Repeat the call
     /// to resume after an error or a crash. Check [`RebalanceReport::complete`] for groups that were left out.
@@ -114,7 +114,8 @@ impl Cluster {
         })
     }
 
-    /// `run` gets a reference that lives as long as the result.
+    /// Runs `run` on a new thread. Its weak reference stays alive until the caller drops the returned handle, which
+    /// lets `run` detect a cancellation.
     fn on_thread<T: Send + 'static>(
         &self,
         run: impl FnOnce(Self, Weak<()>) -> Result<T, RebalanceError> + Send + 'static,

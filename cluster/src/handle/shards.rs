@@ -1,6 +1,6 @@
 //! Creates those groups of a fixed set that the catalog does not know.
 //!
-//! Invariant: a group that has a record is never created, whether it runs, is lost or was deleted.
+//! Invariant: a group that has a record in the catalog is never created, whether it runs, is lost or was deleted.
 
 use crate::catalog::{GroupState, REQUEST_TIMEOUT, Result};
 use crate::error::PlacementError;
@@ -144,7 +144,7 @@ impl Creation {
                 self.create(batch).await?;
             }
         }
-        // A restore or an adoption may yet give it the factory.
+        // Retry, because a restore or an adoption may still put the unmanaged group under the factory.
         if let Some(group) = unmanaged {
             return Err(ClusterError::Timeout(format!(
                 "group {group} exists, but no factory manages it; have the factory {:?} adopt it, or if it was restored \
@@ -159,7 +159,7 @@ impl Creation {
         Err(self.timeout(format!("group {group} is still being created on the hosts {hosts:?} ({cause})")))
     }
 
-    /// Names the hosts that are in the way, and the remedy.
+    /// Builds a timeout error that names any hosts that are down, and the remedy.
     fn timeout(&self, problem: String) -> ClusterError {
         let is_down = |host: &HostId| *host != self.node.rpc().id() && self.node.host().peer_level(*host).is_none();
         let down = Vec::from_iter(self.node.hosts().into_iter().filter(is_down).map(|host| host.0));
@@ -185,7 +185,8 @@ impl Creation {
         placed.await?.map_err(|error| unplaced(error.to_string()))
     }
 
-    /// A concurrent call may have chosen other hosts. The next round then finds its record.
+    /// Creates the groups. If a concurrent call has created one on other hosts, the next round finds that group in the
+    /// catalog.
     async fn create(&mut self, groups: &[(GroupId, Vec<HostId>)]) -> Result<()> {
         let timeout = self.remaining().min(CREATION_TIMEOUT);
         let start = |(group, hosts): &(GroupId, Vec<HostId>)| {

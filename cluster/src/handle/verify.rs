@@ -14,10 +14,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The checks in flight. Each hashes a whole state on every replica.
+/// The most consistency checks in flight. Each hashes a whole state on every replica.
 const CHECKS_MAX: usize = 16;
-/// The number of checks in flight doubles after each quick check. The number drops to one after a check of this length,
-/// which has delayed its group's writes.
+/// The number of checks in flight doubles after each quick check. The number drops to one after a check that takes this
+/// long, because such a check has delayed its group's writes.
 const SLOW_CHECK: Duration = Duration::from_millis(250);
 /// The time limit of a check that a member cannot answer, and which therefore lasts until its limit.
 const DEGRADED_TIMEOUT: Duration = Duration::from_secs(2);
@@ -224,7 +224,8 @@ fn is_degraded(view: &GroupView) -> bool {
     members_with_state(view).any(|member| member.condition != MemberCondition::Running)
 }
 
-/// Asks the leader's host, and then the others: it may have lost its replica.
+/// Asks the leader's host to run the check. Falls back to the other members' hosts, because the leader's host may have
+/// lost its replica.
 async fn check(node: Arc<Node>, view: GroupView, timeout: Duration) -> Result<Checked, ClusterError> {
     let (group, mut failure) = (view.group, view.causes.join("; "));
     let running = members_with_state(&view).filter(|member| member.condition == MemberCondition::Running);

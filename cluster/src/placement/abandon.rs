@@ -1,8 +1,9 @@
 //! Deletes a replica that is still a member, so that its host can take the replacement and the group keeps its size.
 //!
 //! Invariant: the replica has stopped first. Then a leader has served a linearizable read, and so has applied all that
-//! was committed with the replica's help. Then the other voters have applied as much. Their indexes say nothing
-//! if they have begun the group anew, so a replica that suggests this is deleted only if an operator accepts the loss.
+//! was committed with the replica's help. Then the other voters have applied as much. The applied indexes prove nothing
+//! if those voters have restarted the group from an empty log. If the replica's state suggests such a restart, the
+//! replica is deleted only if an operator accepts the loss.
 
 use super::operation::Operation;
 use super::{LOCAL_POLL, Placement, Result};
@@ -24,7 +25,7 @@ pub(crate) struct Abandoned {
     pub(crate) replica: ReplicaId,
 }
 
-/// The other voters that must hold everything.
+/// How many of the other voters must have applied all committed entries before the replica is deleted.
 #[derive(Clone, Copy)]
 enum Holders {
     /// A quorum of voters, which is enough for a replica that can never take part again.
@@ -32,7 +33,7 @@ enum Holders {
     All,
 }
 
-/// What becomes of a replica whose group the other members may have begun anew.
+/// What to do with a replica if the other members may have restarted its group from an empty log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum IfDisplaced {
     Keep,
@@ -52,7 +53,8 @@ impl IfDisplaced {
     }
 }
 
-/// Whether a replica may have writes that the members `serving` lack, because those have begun its group anew.
+/// Whether a replica may have writes that the members `serving` lack, because those members have restarted its group
+/// from an empty log.
 pub(super) fn may_be_needed(own: &HostedReplica, serving: &Membership) -> bool {
     may_be_only_copy(own.replica, &own.membership, &own.fenced)
         || is_displaced(own.replica, &own.membership, &own.fenced, serving)
@@ -67,8 +69,8 @@ impl Placement {
         self.purge(member.group, Some(own)).await
     }
 
-    /// Stops and deletes a fenced replica. The replica runs again if it is needed, because a peer that has not fenced
-    /// the replica may depend on it.
+    /// Stops and deletes a fenced replica. The replica is restarted if it cannot be deleted safely, because a peer that
+    /// has not fenced the replica may depend on it.
     pub(super) async fn abandon_fenced(
         self: &Arc<Self>,
         member: Abandoned,
@@ -125,12 +127,12 @@ impl Placement {
         let busy = || PlacementError::Busy(self.id());
         let stopped = || self.managed(member).filter(|own| own.state != HostedState::Running);
         stopped().ok_or_else(busy)?;
-        // The rest of the time is for the reply.
+        // Leave a fifth of the remaining time for the reply to the caller.
         let leader = self.operation(self.rpc.until(deadline) * 4 / 5).confirm_unneeded(member, holders).await?;
         let is_placed_here = leader.membership.host_of(member.replica) == Some(self.id());
         let own = stopped().filter(|own| is_placed_here && own.may_share(leader.history())).ok_or_else(busy)?;
-        // This host has just heard from the other members, so it has met their stores. A survey may predate that
-        // contact.
+        // This host has just heard from the other members, so it knows their current store IDs. A survey may predate
+        // that contact.
         if_displaced.check(self.id(), &own, &leader.membership).map(|()| own)
     }
 

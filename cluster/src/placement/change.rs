@@ -34,7 +34,8 @@ pub struct ReplicaChange {
     pub data_left: bool,
 }
 
-/// What a request was derived from. A change ID alone is ambiguous, since each epoch has its own log.
+/// The epoch and membership version that a request expects the group to have. A change ID alone is ambiguous, since
+/// each epoch has its own log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Basis {
     /// The only epoch to change. By default, the epoch of the first leader that the request finds.
@@ -217,8 +218,8 @@ impl Changer {
         }
     }
 
-    /// The member on `host`, if its store is not recorded and some host has fenced it, but the leader's host has not.
-    /// Only a host that has met the former store knows that such a member is lost.
+    /// The member on `host`, if the membership records no store ID for it and some host has fenced it, but the leader's
+    /// host has not. Only a host that has seen the member's former store ID knows that such a member is lost.
     async fn fenced_elsewhere(&self, group: &HostedReplica, host: HostId) -> Option<ReplicaId> {
         let members = &group.membership;
         let member = steps::member_on(members, host, None).filter(|id| !group.fenced.contains(id))?;
@@ -248,7 +249,8 @@ impl Changer {
             return Err(PlacementError::Cancelled);
         }
         let step = steps::next(group, wanted, to, &target);
-        // Only a first change is conditional. Otherwise the request has begun, here or in an earlier call.
+        // Check the caller's change ID only before the request's first membership change. Any other step shows that
+        // this call or an earlier one has already changed the membership.
         match step {
             Ok(Step::Add(..) | Step::Discard(_) | Step::Abandon(_) | Step::AwaitOther) | Err(_) => {
                 self.check_after(m)?
@@ -272,7 +274,8 @@ impl Changer {
             Step::Invite(new) => {
                 (self.new, self.op.has_begun) = (Some((new, target.store)), true);
                 match self.op.ask::<()>(to, &Ask::Invite(Box::new(Invitation::of(group, new)))).await {
-                    // The next inspection shows this, and the step after it removes the member.
+                    // Retry: the next inspection shows that the host has lost the new member, and the step after it
+                    // removes the member.
                     Err(PlacementError::StoreChanged(_) | PlacementError::Tombstone { .. }) => {
                         return Err(PlacementError::Busy(to));
                     }
@@ -332,7 +335,8 @@ impl Changer {
                 | NoFactory { .. }
                 | Quarantined(_)
         );
-        // After a swap, only the new member records that the group needs such a member. A repair moves the member on.
+        // Do not roll back a swap: the old member is gone, so only the new member shows that the group needs a
+        // non-voting member. A later repair moves it to another host.
         if let Some((new, _)) = self.new.filter(|_| is_final && self.swapped.is_none()) {
             (self.after, self.old_host) = (None, None);
             if let Err(error) = self.remove(new, false).await {
@@ -364,7 +368,8 @@ impl Changer {
             self.check_after(m)?;
             let change = ConfigChange::remove(replica);
             let remaining = self.check_quorum(group, &change, None).await?;
-            // The log is not enough: a replica acknowledges a snapshot that it may never be able to recover from.
+            // Compare applied indexes, not log positions: a replica acknowledges a snapshot that it may never be able
+            // to recover from.
             let needed = *state_at.get_or_insert(group.applied.max(Index(1)));
             let has_state = |voter: &HostedReplica| voter.applied >= needed;
             if group.replica == replica
@@ -421,7 +426,7 @@ impl Changer {
     }
 }
 
-/// The member that repairs a host's part of a group.
+/// Determines which member a repair must place on `host`.
 fn to_repair(group: &HostedReplica, host: HostId, target: &Inspection) -> Result<Wanted> {
     let m = &group.membership;
     let newest = steps::member_on(m, host, None).ok_or(PlacementError::NoMemberOn(host))?;

@@ -6,13 +6,15 @@
 //! searches the cluster for the replica's group. The watch ends once the replica is a member with a leader.
 //!
 //! Invariants:
-//! - The intent is durable before the tombstone, and the tombstone before the storage is deleted.
+//! - The intent to delete is made durable before the tombstone is written, and the tombstone is durable before the
+//!   storage is deleted.
 //! - Nothing is deleted while a known host belongs to another cluster.
-//! - The host's catalog does not change between the check of a notice and its recording.
-//! - A *twin*, which is created or restored alike on other directories, has the same history. So a replica is not
-//!   deleted by a record that places it or one of its members on another store, nor on the word of a member's host that
-//!   has finished a deletion on another store than the member's. Nor are two records merged that place a member on
-//!   different stores.
+//! - The host does not switch to another catalog between checking a deletion notice and recording the deletion.
+//! - A *twin* is a separate group that was created or restored identically in other data directories, and so has the
+//!   same ID, epoch and origin. A twin's deletion must not delete this group. So a deletion record is ignored if it
+//!   lists another store for the replica or for one of its members. It is also ignored if it comes from a member's host
+//!   that finished the deletion on a different store than that member's. Two deletion records that list different
+//!   stores for a member are never merged.
 
 use super::abandon::may_be_needed;
 use super::operation::{PendingPlacement, Search};
@@ -37,7 +39,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a removed replica has to receive its notice, which gives its clients a better error than a stop does.
+/// How long a removed replica may keep running to receive its removal notice. With the notice, its clients get a more
+/// precise error than if the replica were just stopped.
 const NOTICE_WAIT: Duration = Duration::from_secs(1);
 /// The longest delay between two searches.
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
@@ -50,7 +53,7 @@ const DEFERRAL_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Deleting {
     history: u64,
     defer_until: Time,
-    /// Kept for repeated notices.
+    /// The replica's state when it stopped, kept to answer repeated deletion notices.
     last_state: Option<LastState>,
 }
 
@@ -141,7 +144,8 @@ impl Placement {
         self.purge(group, hosted).await
     }
 
-    /// Deletes a replica whose history `catalog` records as deleted. The caller repeats this while the replica exists.
+    /// Deletes a replica whose group `catalog` records as deleted, with the same epoch and origin. The caller repeats
+    /// this while the replica exists.
     pub(crate) async fn delete_recorded(self: &Arc<Self>, hosted: &HostedReplica, catalog: ClusterRecord) {
         let (group, deleted) = (hosted.group, DeletedGroup::new(hosted.history()));
         let notice = Notice { group, deleted, remains: Remains::default(), exact: true };
@@ -158,7 +162,8 @@ impl Placement {
         })
     }
 
-    /// Acts on another host's notice, unless the notice passes on a deletion that may belong to a twin of the group.
+    /// Deletes a group here on another host's deletion notice, unless the notice passes on a deletion that may belong
+    /// to a twin of the group.
     pub(super) async fn delete_as_told(
         self: &Arc<Self>,
         by: HostId,
@@ -177,7 +182,8 @@ impl Placement {
             let remedy = format!("to delete this one too, repeat the call at host {}", self.id());
             return Err(self.failed(format!("host {by} has deleted group {group} on another data directory; {remedy}")));
         }
-        // Only an operator's call replaces the record of the other group.
+        // This host has recorded the deletion of a twin. Only a deletion that an operator requested directly may
+        // replace that record.
         if records_twin && *exact {
             return Ok(Receipt::Done { last_state: None, remains: Remains::default(), known: Default::default() });
         } else if records_twin {
@@ -186,11 +192,11 @@ impl Placement {
         self.delete_here(notice, under, deadline).await
     }
 
-    /// Whether the deletion that `teller` records may belong to a twin: a different group with the same history as this
-    /// replica's group.
+    /// Whether the deletion that `teller` records may belong to a twin: a different group with the same ID, epoch and
+    /// origin as this replica's group.
     ///
-    /// Unless the remains show a twin, a deletion that is not final still applies to the group's members, because that
-    /// deletion has stopped no quorum.
+    /// A deletion whose final membership is not known yet has stopped no quorum. So it still applies to the group's
+    /// members, unless the store IDs in `remains` reveal a twin.
     pub(super) fn may_be_of_twin(
         &self,
         replica: &HostedReplica,
@@ -209,7 +215,8 @@ impl Placement {
             || (is_same && deleted.is_final() && member_on(replica, teller).is_some_and(has_other_store))
     }
 
-    /// Whether these remains belong to a twin of the group whose replica is on `store`.
+    /// Whether a deleted group's `remains` list other member stores than `replica` on `store` knows, which shows that
+    /// the deleted group was a twin.
     pub(super) fn is_of_twin(&self, replica: &HostedReplica, store: StoreId, remains: &Remains) -> bool {
         self.member_stores(replica, store).contradict(remains.bytes())
     }
@@ -220,8 +227,8 @@ impl Placement {
     }
 
     /// The known stores of the members of the replica on `store`. The membership records no store for a restored or
-    /// bootstrapped member. Only a host with a replica holds such a member to a store, and fences it if the store
-    /// changes.
+    /// bootstrapped member. Only a host with a replica of the group remembers such a member's store ID, and fences the
+    /// member if that ID changes.
     pub(super) fn member_stores(&self, replica: &HostedReplica, store: StoreId) -> MemberStores {
         let held = |id: ReplicaId, member: Member| {
             if id == replica.replica {
@@ -247,15 +254,17 @@ impl Placement {
         self.host.factories.catalog().map(|file| file.ranked_remains(group)).unwrap_or_default()
     }
 
-    /// The remains of a replica that knew `known` at this progress. Without a catalog, whose cluster ID would tell the
-    /// group from a twin, the remains name all the given stores of the group's members.
+    /// Builds what is remembered of a deleted replica, from the encoded data `known` and the log positions `progress`
+    /// at which the replica had that data. Without a catalog, whose cluster ID would tell the group from a twin, the
+    /// remains name all the given stores of the group's members.
     pub(super) fn remains_of(
         &self,
         stores: impl IntoIterator<Item = MemberStores>,
         progress: (Index, Index),
         mut known: Vec<u8>,
     ) -> Remains {
-        // The stores alone must not replace what another replica knew.
+        // Remains with only store IDs get the lowest rank, so that they never replace the fuller remains of another
+        // replica.
         let progress = if known.is_empty() { Default::default() } else { progress };
         if !self.has_catalog() {
             // Concatenated messages decode as their union, in which a later entry replaces an earlier one.
@@ -298,7 +307,8 @@ impl Placement {
         .await
     }
 
-    /// Drops all but the IDs of the deleted groups that the catalog of `cluster` knows as `merged`.
+    /// Shrinks the deletion records of the `merged` groups to just their IDs. `merged` comes from the catalog of
+    /// `cluster`.
     pub(crate) async fn keep_only_ids(self: &Arc<Self>, merged: MergedGroups, cluster: ClusterId) -> Result<()> {
         self.on_pool(move |this, starter| {
             let Some(file) = this.host.factories.catalog() else { return Ok(()) };
@@ -312,7 +322,7 @@ impl Placement {
     }
 
     /// Whether other hosts record the deletion of this replica's group, and not just the deletion of a twin with the
-    /// same history.
+    /// same ID, epoch and origin.
     async fn is_deleted_elsewhere(self: &Arc<Self>, own: &HostedReplica) -> bool {
         let found = self.operation(SEARCH_TIMEOUT).survey(own.group, None, self.hosts()).await;
         let records = found.inspections().filter_map(|(host, answer)| Some((host, answer.deleted.as_ref()?)));
@@ -323,7 +333,8 @@ impl Placement {
                 Some(Ok(remains)) => self.may_be_of_twin(own, self.store(), *host, deleted, remains),
                 Some(Err(_)) | None => true,
             });
-        // Nothing tells whether a host without a member runs on its right directory.
+        // If any record is in doubt, trust only a member's host. For other hosts, there is no way to check that they
+        // run on the right data directory.
         trusted.iter().any(|(host, _)| doubted.is_empty() || member_on(own, *host).is_some())
     }
 
@@ -379,7 +390,8 @@ impl Placement {
         catalog.update_deletion(notice.group, notice.deleted.clone(), notice.remains.clone());
     }
 
-    /// Stops a deleted group's replica, and keeps what it knew. Returns false if it must run for a while longer.
+    /// Stops a deleted group's replica, and saves its last state and its remains. Returns false if it must run for a
+    /// while longer.
     async fn stop_deleted(&self, hosted: &HostedReplica, notice: &Notice) -> bool {
         let Some(shared) = self.host.group(hosted.group) else { return true };
         let (now, history) = (self.host.clock.now(), notice.deleted.history);
@@ -404,7 +416,8 @@ impl Placement {
         }
     }
 
-    /// Flushes the catalog, and deletes a managed replica with its storage. The caller has claimed the group.
+    /// Flushes the host's file of managed replicas, and deletes a managed replica with its storage. The caller has
+    /// claimed the group.
     pub(super) async fn purge(self: &Arc<Self>, group: GroupId, hosted: Option<HostedReplica>) -> Result<()> {
         let Some(catalog) = self.host.factories.catalog() else { return Ok(()) };
         let own = hosted.as_ref().map(|hosted| hosted.replica);
@@ -438,7 +451,8 @@ impl Placement {
         self.on_pool(move |this, _| this.host.delete_leftover_storage(group).map_err(|e| this.failed(e))).await
     }
 
-    /// Watches a replica that has just started, or that writes to a former member.
+    /// Watches a replica that has just started, or that has sent a message to a former member, in case it was removed
+    /// without being told.
     pub(super) fn watch(self: &Arc<Self>, group: GroupId) {
         let mut unsettled = self.unsettled.lock();
         let delay = self.rpc.timing().search_delay;
@@ -494,7 +508,7 @@ impl Placement {
     }
 }
 
-/// Whether these are the remains of two groups with the same history.
+/// Whether these are the remains of twins: two separate groups with the same ID, epoch and origin.
 pub(super) fn are_of_twins(one: &Remains, other: &Remains) -> bool {
     MemberStores::in_remains(one.bytes()).contradict(other.bytes())
 }

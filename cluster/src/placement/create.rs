@@ -2,7 +2,7 @@
 //!
 //! The initial membership names each host's store, and a repeated call takes it from a replica that exists. So a host
 //! that has lost its disk meanwhile is never bootstrapped again under a replica ID that may have voted. The catalog
-//! records the stores too, so a group whose members are all lost does not begin again.
+//! records the stores too, so a group whose members are all lost is not recreated empty.
 
 use super::invitation::first_history;
 use super::operation::{GroupLocation, Operation, PendingPlacement};
@@ -35,14 +35,15 @@ pub struct NewGroup {
     unreachable_hosts_max: Option<usize>,
     first_command: Option<Vec<u8>>,
     voters_wanted: u8,
-    /// The stores that the catalog has recorded, if the creation goes on without the members that lack them.
+    /// The stores that the catalog has recorded, if the creation continues without the members whose hosts no longer
+    /// have those stores.
     recorded_stores: Option<BTreeMap<HostId, StoreId>>,
 }
 
 /// What the attempts of one creation have learned from the catalog.
 #[derive(Default)]
 struct Decision {
-    /// The catalog that has committed the intent, and the group's history.
+    /// The catalog that has committed the intent, and the group's epoch and origin.
     intent: Option<(Catalog, History)>,
     /// The group was recorded as live before the latest inspection.
     was_live: bool,
@@ -152,7 +153,7 @@ impl NewGroup {
         if found.inspections().any(|(_, answer)| answer.deleted.is_some()) {
             return Err(PlacementError::GroupDeleted(group));
         }
-        // A child of a split, or an imported group, may have the same members but has another history.
+        // A child of a split, or an imported group, may have the same members but has another epoch or origin.
         let history = self.history()?;
         if let Some((host, _)) = found.replicas().find(|(_, r)| !r.may_share(history)) {
             return Err(PlacementError::GroupExists { group, host });
@@ -223,7 +224,8 @@ impl NewGroup {
         Ok(membership)
     }
 
-    /// Has the catalog give the ID to this group. `has_replica` says whether the inspection has found one.
+    /// Reserves the group ID in the catalog. `has_replica` says whether the inspection of the hosts has found a replica
+    /// of the group.
     async fn decide(
         &self,
         op: &Operation,
@@ -245,8 +247,8 @@ impl NewGroup {
             None => decision.intent = Some((catalog.clone(), history)),
             Some(other) if other.is_deleted() => return Err(PlacementError::GroupDeleted(group)),
             Some(same) if same.history() == history && has_replica => {}
-            // A concurrent call may have finished since the inspection. Otherwise its data is lost, and it must not
-            // start empty.
+            // A concurrent call may have finished since the inspection. So inspect once more. If there is still no
+            // replica, the group's data is lost, and the group must not be recreated empty.
             Some(same) if same.history() == history && !std::mem::replace(&mut decision.was_live, true) => {
                 return Err(PlacementError::Busy(first));
             }

@@ -7,9 +7,10 @@
 //! A membership is *final* once every quorum of it has a voter that was deleted with no later change in its log. No
 //! later change can then have been committed, and nothing more will be. This needs neither a leader nor a log entry.
 //!
-//! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have done their
-//! part. A host that none of those hosts knows is retired. The deletion of a merged group does not wait for unreachable
-//! hosts: no quorum of it can serve again, and the catalog has them delete their replicas when they return.
+//! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have recorded the
+//! deletion and deleted their replicas. A host that none of those hosts knows is retired. The deletion of a merged
+//! group does not wait for unreachable hosts: no quorum of it can serve again, and the catalog has them delete their
+//! replicas when they return.
 
 use super::cleanup::{are_of_twins, replicas_with_stores};
 use super::operation::{Operation, PendingPlacement, Search};
@@ -31,7 +32,7 @@ use std::time::Duration;
 /// The progress of one deletion, as one host sees it.
 struct Deletion {
     notice: Notice,
-    /// The hosts that have a durable record and no replica.
+    /// The hosts that have durably recorded the deletion, and have no replica left.
     done: BTreeSet<HostId>,
     /// The hosts that have recorded the deletion, and still wait for their replica's split or membership change.
     deferring: BTreeSet<HostId>,
@@ -159,7 +160,8 @@ impl Placement {
 }
 
 impl Operation {
-    /// The records of the group's deletion in a survey, without those of a twin of a replica that it has found.
+    /// Returns each surveyed host's record of the group's deletion. Omits the records that belong to a twin of a
+    /// replica that the survey has found.
     pub(super) async fn deletions(&self, group: GroupId, found: &Survey) -> Result<BTreeMap<HostId, DeletedGroup>> {
         let records = found.inspections().filter_map(|(host, answer)| Some((host, answer.deleted.clone()?)));
         let mut records = BTreeMap::from_iter(records);
@@ -238,8 +240,8 @@ fn first_remains(placement: &Placement, found: &Survey, history: History) -> Rem
     if placement.has_found_twin(found, &remains) { Remains::default() } else { remains }
 }
 
-/// Whether a replica on this host has split the group off, or has begun to. Nothing else may name a child that no host
-/// has.
+/// Whether a replica on this host has split the group off, or has begun to. If no host has a replica of the child, its
+/// parent's lineage may be the only trace of it.
 async fn is_named_here(placement: &Arc<Placement>, group: GroupId) -> Result<bool> {
     placement
         .on_pool(move |this, starter| {
@@ -250,7 +252,8 @@ async fn is_named_here(placement: &Arc<Placement>, group: GroupId) -> Result<boo
         .await
 }
 
-/// Finds the group's history and hosts, and checks that all its replicas are managed. `None` if no answer knows it.
+/// Finds the group's epoch, origin and hosts, and checks that all its replicas are managed. Returns `None` if no
+/// answering host knows the group.
 fn plan(found: &Survey, earlier: Option<DeletedGroup>) -> Result<Option<DeletedGroup>> {
     if let Some((host, _)) = found.replicas().find(|(_, replica)| replica.machine.is_none()) {
         return Err(PlacementError::NoFactory { host, machine: None });
@@ -311,10 +314,11 @@ impl Deletion {
         }
     }
 
-    /// Makes one attempt at the awaited hosts, except the hosts in `silent`. The attempt may add hosts to `silent`.
+    /// Sends the deletion notice once to the hosts that may still have a replica, except the hosts in `silent`. The
+    /// attempt may add hosts to `silent`.
     ///
-    /// The attempt never draws a conclusion from all known hosts, because a host that has just opened may know only
-    /// some hosts.
+    /// The attempt never declares the deletion complete just because all known hosts have answered, because a host that
+    /// has just opened may know only some hosts.
     async fn spread(&mut self, op: &Operation, silent: &mut BTreeSet<HostId>) {
         let (before, hosts) = (self.notice.clone(), &self.awaited(op) - silent);
         if hosts.is_empty() {
@@ -348,7 +352,8 @@ impl Deletion {
         &self.done | &self.deferring
     }
 
-    /// Has `hosts` delete the group, and narrows the record by their answers. Returns why some are not done.
+    /// Has `hosts` delete the group, and removes those that have finished from the deletion record. Returns an error
+    /// for each host that has not finished.
     async fn tell(&mut self, op: &Operation, hosts: BTreeSet<HostId>) -> BTreeMap<HostId, PlacementError> {
         let mut failures = BTreeMap::new();
         for (host, receipt) in send(op, hosts, &self.notice).await {
@@ -376,7 +381,8 @@ impl Deletion {
         failures
     }
 
-    /// Updates the records, so that a repeated call need not reach the same hosts again. A lost update is harmless.
+    /// Sends the deletion's progress to the hosts that have recorded the deletion, so that a repeated call need not
+    /// reach the same hosts again. A lost update is harmless.
     async fn share_progress(&self, op: &Operation, before: &Notice) {
         if self.notice != *before {
             let notice = Notice { exact: true, ..self.notice.clone() };
@@ -391,7 +397,8 @@ pub(super) async fn send(
     notice: &Notice,
 ) -> BTreeMap<HostId, Result<Receipt>> {
     let boxed = Box::new(notice.clone());
-    // Another catalog may have begun the same epoch, unless the epoch is the group's first epoch.
+    // Name the sender's catalog, because a rebuilt catalog may have reused this epoch number. A group's first epoch is
+    // never reused.
     let request = match notice.deleted.history().epoch() > FIRST_EPOCH {
         true => Ask::NotifyUnder(boxed, SenderCatalog(op.catalog)),
         false => Ask::Notify(boxed),

@@ -1,11 +1,11 @@
-//! Decides whether the member of a split's child belongs on this store.
+//! Decides whether this store may start a member of a group that was created by a split.
 //!
-//! A split names no store for a host that its proposer has never met. The member then belongs with the parent's replica
-//! of the same ID. The parent's replica may have skipped the split by a snapshot, have been removed since, or never
-//! have started.
+//! A split records no store ID for a host that its proposer has never connected to. The member then belongs with the
+//! parent's replica of the same ID. The parent's replica may have skipped the split by a snapshot, have been removed
+//! since, or never have started.
 //!
-//! Ranges that merge forget their splits. But only the restore of a whole cluster leaves their members unnamed, so
-//! those members belong on the store that the restore has written.
+//! Ranges that merge forget their splits. But only the restore of a whole cluster leaves their members without a
+//! recorded store ID, so those members belong on the store that the restore has written.
 
 use super::Placement;
 use crate::survey::{Links, recorded_store};
@@ -19,7 +19,8 @@ use std::sync::Arc;
 /// The most members that are remembered.
 const MEMBERS_MAX: usize = 16 << 10;
 
-/// The unnamed members that belong here if they exist, although no replica of their parent runs here.
+/// The members without a recorded store ID that this store may start if they exist, although no replica of their parent
+/// runs here.
 #[derive(Default)]
 pub(super) struct InheritedMembers(Mutex<BTreeSet<(GroupId, ReplicaId)>>);
 
@@ -39,7 +40,7 @@ impl InheritedMembers {
     }
 }
 
-/// Whether a split has named no store for this member of a group.
+/// Whether a split has recorded no store ID for this member of a group.
 pub(super) fn is_unnamed(history: History, member: Member) -> bool {
     member.store == STORE_NOT_KNOWN && history.epoch() == FIRST_EPOCH
 }
@@ -71,7 +72,8 @@ impl Placement {
     pub(super) fn note_if_inherited(&self, other: &HostedReplica, replica: ReplicaId, links: &Links) {
         let is_inherited = links.ancestry().any(|(child, (parent, index), nonce)| {
             let Some(local) = self.host.group(parent).filter(|local| local.replica == replica) else { return false };
-            // A named store would have been passed on, so such a member only happens to have the same ID.
+            // If the ancestor's member had a recorded store ID, the split would have copied it to the child. In that
+            // case the child's member only happens to have the same ID.
             recorded_store(&local.membership(), replica).is_none()
                 && Links::new(&local.lineage(), None).has_split(child, index, nonce)
         });

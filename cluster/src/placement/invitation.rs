@@ -3,8 +3,8 @@
 //! The host that creates a group or adds a member sends the invitation. In case it dies first, a host that receives a
 //! message for a group that it lacks also fetches an invitation from the sender.
 //!
-//! Invariant: an invitation counts only on the store that its membership names, or else on the store that has or had
-//! the same replica of an ancestor (`inheritance`). That store has either never had the replica, or has it or its
+//! Invariant: an invitation is accepted only on the store that its membership names, or else on the store that has or
+//! had the same replica of an ancestor (`inheritance`). That store has either never had the replica, or has it or its
 //! tombstone. So a stale or repeated invitation cannot make a replica forget a vote.
 
 use super::delete::send;
@@ -38,7 +38,7 @@ const STRAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most groups that are followed up at a time.
 const STRAYS_MAX: usize = 1024;
 
-/// The history of a group that is bootstrapped with these members, and this first command if any.
+/// The epoch and origin of a group that is bootstrapped with these members, and this first command if any.
 pub(super) fn first_history(members: &Membership, command: Option<&[u8]>) -> History {
     History::new(FIRST_EPOCH, longboat_engine::host::first_state::first_fingerprint(members, command))
 }
@@ -168,7 +168,7 @@ impl Placement {
         Ok(Some((start, recorded.map_err(|error| self.not_started(error))?)))
     }
 
-    /// Follows up a message for a group that has no replica here, or whose replica here is of unknown kind.
+    /// Follows up a message for a group that has no replica here, or whose local replica may or may not be a witness.
     pub(crate) fn follow_up(self: Arc<Self>, mut from: HostId, group: GroupId) {
         if !self.host.factories.may_manage(group) {
             return;
@@ -217,7 +217,7 @@ impl Placement {
             if self.may_be_of_twin(&sender, inspection.store, self.id(), &deleted, &remains) {
                 return Ok(());
             }
-            // The sender's host compares the remains with the stores to which it holds the other members.
+            // The sender's host compares the remains with the stores that it has recorded for the other members.
             let notice = Notice { group, deleted, remains, exact: true };
             return match send(&op, [from].into(), &notice).await.remove(&from).transpose()? {
                 Some(Receipt::Done { .. }) => Ok(()),
@@ -251,7 +251,8 @@ impl Placement {
         self.accept(Invitation::of(&sender, replica), first_command, self.host.clock.now()).await
     }
 
-    /// Restarts a replica of unknown kind, if it is among the members that `sender` knows.
+    /// Restarts a replica that may or may not be a witness, taking its kind from the membership of `sender` if it is
+    /// listed there.
     async fn resume_as_known_to(self: &Arc<Self>, sender: &HostedReplica) -> Result<()> {
         let (group, members) = (sender.group, &sender.membership);
         let _claim = self.claim(group, self.host.clock.now()).await?;

@@ -8,7 +8,7 @@
 //! - A replica starts only on the store that its membership names, and never over a replica, tombstone or quarantine.
 //! - Every membership change is conditional on the epoch and membership that it was derived from.
 //! - Data is deleted only after the replica's removal is confirmed, or its group is deleted. A failed or fenced member
-//!   is deleted earlier, once it has stopped and the others hold everything (`abandon`).
+//!   is deleted earlier, once it has stopped and the other voters have applied all committed entries (`abandon`).
 //! - Tasks run on the poller. Factories and disks are used only on the snapshot pool.
 
 mod abandon;
@@ -63,7 +63,8 @@ pub struct Placement {
     pool: Arc<dyn Spawner>,
     rpc: Rpc,
     node: OnceLock<Weak<Node>>,
-    /// The managed replicas have been restarted, so a stopped replica is not about to run.
+    /// Whether the host has finished restarting its managed replicas. A replica that is still stopped then is not about
+    /// to start.
     is_resumed: AtomicBool,
     /// The groups whose local replica is being started or deleted.
     claimed: Mutex<BTreeSet<GroupId>>,

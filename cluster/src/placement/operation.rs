@@ -57,7 +57,7 @@ pub(super) enum Search {
     NotFound {
         /// Some host has a replica.
         has_member: bool,
-        /// The history with which some host has deleted the group.
+        /// The group's epoch and origin, if some host has recorded its deletion.
         deleted: Option<History>,
         /// Why some host did not answer.
         failure: Option<PlacementError>,
@@ -255,7 +255,8 @@ impl Operation {
         };
         // An import may bring a deleted group back in a later epoch.
         let (has_member, mut deleted) = (epoch.is_some(), deleted.filter(|history| Some(history.epoch()) >= epoch));
-        // Without a catalog, the records may all be those of a twin.
+        // Without a catalog, the deletion records may all belong to a twin: a separate group with the same ID, epoch
+        // and origin.
         if found.is_none() && has_member && deleted.is_some() && !self.placement.has_catalog() {
             let survey = self.survey(group, None, knowing).await;
             let is_confirmed = self.deletions(group, &survey).await.is_ok_and(|records| !records.is_empty());

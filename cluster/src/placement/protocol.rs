@@ -20,34 +20,35 @@ use std::collections::BTreeSet;
 /// A request. Its reply is a `Result` of the type named here.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Ask {
-    /// A `ReplicaPage`.
+    /// Lists the host's replicas. The reply is a `ReplicaPage`.
     List { after: Option<GroupId> },
     /// An [`Inspection`](crate::survey::Inspection), for a new replica of this type of state machine.
     Inspect { group: GroupId, machine: Option<String> },
-    /// A [`Role`].
+    /// Asks whether the host leads the group. The reply is a [`Role`].
     Lead { group: GroupId },
-    /// Proposes an encoded membership change. `()` once it has taken effect.
+    /// Proposes an encoded membership change. The reply is `()`, once the change has taken effect.
     Change { group: GroupId, history: u64, change: Vec<u8> },
-    /// `()` once the host has the replica.
+    /// Invites the host to start a member. The reply is `()`, once the host has the replica.
     Invite(Box<Invitation>),
-    /// Deletes a replica whose removal is confirmed. A `bool`: whether data remains, because it is not managed.
+    /// Deletes a replica whose removal is confirmed. The reply is a `bool`: whether data remains, because it is not
+    /// managed.
     Discard { group: GroupId, history: u64, replica: ReplicaId },
-    /// Holds the number of a request that no supported release sends.
+    /// Reserves the variant number of a request that no supported release sends.
     Unused,
-    /// Has the host check whether its replica was removed. `()`.
+    /// Has the host check whether its replica was removed. The reply is `()`.
     Watch { group: GroupId },
-    /// Deletes a group. A [`Receipt`].
+    /// Deletes a group. The reply is a [`Receipt`].
     Notify(Box<Notice>),
-    /// Waits briefly at a leader for the end of its membership change, and for this new member. A `bool`: whether it
-    /// waited.
+    /// Waits briefly at a leader for the end of its membership change, and for this new member. The reply is a `bool`:
+    /// whether the leader waited.
     Settle { group: GroupId, member: Option<ReplicaId> },
     /// Like [`Ask::Invite`], to an initial member of a group that begins with this command.
     Create(Box<Invitation>, Vec<u8>),
     /// Like [`Ask::Lead`], after a new group's replica has campaigned at once and had a moment to win.
     Elect { group: GroupId },
-    /// An `Option<Vec<u8>>`: the command with which the group's log begins, unless it is compacted.
+    /// The reply is an `Option<Vec<u8>>`: the command with which the group's log begins, unless it is compacted.
     FirstCommand { group: GroupId },
-    /// Stops a fenced voter, and deletes it if the others hold everything. `()`.
+    /// Stops a fenced voter, and deletes it if the other voters have applied all committed entries. The reply is `()`.
     Abandon(Abandoned, IfDisplaced),
     /// The [`Remains`] of a deleted group.
     Remains { group: GroupId },
@@ -72,8 +73,8 @@ pub(super) struct Notice {
 pub(super) struct SenderCatalog(pub(super) Option<ClusterRecord>);
 
 impl SenderCatalog {
-    /// Whether the receiver's catalog may have begun the deleted epoch again. A sender without a catalog may have lost
-    /// its record.
+    /// Whether the receiver's catalog may have reused the number of the deleted epoch. A sender without a catalog may
+    /// have lost its cluster record.
     pub(super) fn may_differ_from(self, own: ClusterRecord) -> bool {
         self.0.map_or(own.generation > 1, |theirs| own.is_rival_of(theirs))
     }
@@ -120,7 +121,7 @@ pub(super) enum Role {
     Leader(Box<View>),
     /// The host has a replica in this epoch, and the replica is not a leader with a quorum.
     Member(GroupEpoch),
-    /// The host has deleted the group with this history.
+    /// The host has recorded the group's deletion, for this encoded epoch and origin.
     Deleted(u64),
     Absent,
 }

@@ -121,7 +121,8 @@ fn is_result(m: &Membership, wanted: Wanted, new: ReplicaId) -> bool {
         (Wanted::InPlaceOf(old), Some(replaced)) => *replaced == Some(old),
         (Wanted::InPlaceOf(old), None) if !m.contains(old) => true,
         (Wanted::InPlaceOf(old), None) if m.is_voter(old) => !m.voters.contains(&old) && !m.outgoing.contains(&new),
-        // The membership cannot record this intent. The new member of an interrupted move has the highest ID.
+        // The membership cannot record that one non-voting member replaces another. The new member of an interrupted
+        // move has the highest ID.
         (Wanted::InPlaceOf(_), None) => {
             m.learners.contains(&new) && m.hosts.keys().chain(&m.removed).max() == Some(&new)
         }
@@ -152,8 +153,8 @@ fn begin(m: &Membership, wanted: Wanted, host: HostId, target: &Inspection) -> R
             change
         }
         Wanted::InPlaceOf(old) if m.is_witness(old) => swap(ConfigChange::add_witness(new, member), old),
-        // The fenced replica is in the way of the new replica. The fenced replica stays a voter, so that a failed
-        // repair cannot shrink the group.
+        // The fenced replica must be deleted before its host can start the new replica. The fenced replica stays a
+        // voter, so that a failed repair cannot shrink the group.
         Wanted::InPlaceOf(old) if m.is_voter(old) && target.replica.is_some() => return Ok(Step::Abandon(old)),
         Wanted::InPlaceOf(old) if m.is_voter(old) => ConfigChange::replace(old, new, member),
         // The host has lost the old member's data, so there is nothing to keep meanwhile.

@@ -1,7 +1,7 @@
 //! Evens out the hosts by moving replicas from the most loaded host to the least loaded one that can take them.
 //!
-//! A move needs a difference above the replica's weight, so it lowers the sum of the squares of the loads. Balancing
-//! therefore ends, and leaves a cluster in which it would move nothing.
+//! A replica moves only if the two hosts' loads differ by more than its weight, so each move lowers the sum of the
+//! squares of the loads. Balancing therefore ends, and leaves a cluster in which it would move nothing.
 
 use super::Reason;
 use super::draft::Draft;
@@ -18,14 +18,15 @@ pub(super) fn run(drafts: &mut [Draft<'_>], hosts: &mut Hosts, may_add_steps: bo
     }
     let (targets, load) = (hosts.targets().count(), hosts.targets().map(|at| hosts.load(at)).sum::<usize>());
     if may_add_steps && targets > 0 {
-        // Hosts are filled to the mean first, so that none receives a replica and then has to give one away.
+        // Hosts are first filled only up to the mean load, so that none receives a replica and then has to give one
+        // away.
         pass(drafts, hosts, true, load / targets);
         pass(drafts, hosts, true, load.div_ceil(targets));
         while pass(drafts, hosts, true, usize::MAX) {}
     }
 }
 
-/// Moves as many ranges off each host that is out of disk space as it must lose.
+/// Moves as many ranges off each host that is out of disk space as it takes to free enough space.
 fn relieve(drafts: &mut [Draft<'_>], hosts: &mut Hosts) {
     for from in Vec::from_iter(hosts.targets().filter(|at| hosts.is_overfull(*at))) {
         for draft in drafts.iter_mut() {
@@ -39,7 +40,8 @@ fn relieve(drafts: &mut [Draft<'_>], hosts: &mut Hosts) {
     }
 }
 
-/// Offers each replica once to the hosts that stay within `load_max`. Returns whether any moved.
+/// Tries once to move each replica to a less loaded host, whose load must stay within `load_max`. Returns whether any
+/// moved.
 fn pass(drafts: &mut [Draft<'_>], hosts: &mut Hosts, may_add_steps: bool, load_max: usize) -> bool {
     let loads = || hosts.targets().map(|at| hosts.load(at));
     let (lowest, highest) = (loads().min().unwrap_or(0), loads().max().unwrap_or(0));

@@ -2,12 +2,13 @@
 
 /// The part of a host's capacity that moves may fill. The rest is for growth, garbage and the error of the sizes.
 const FILL_PERCENT: i64 = 80;
-/// A host below its reserve gives up what it lacks, and this part of its ranges as room to grow.
+/// A host with less free space than its reserve moves away enough ranges to restore the reserve, plus its range bytes
+/// divided by this number, as room to grow.
 const RELIEF_DIVISOR: i64 = 10;
 /// Keeps the sums of sizes from overflowing.
 const BYTES_MAX: u64 = 1 << 55;
 
-/// The limits of one host. They change all the time, so they do not make two layouts unequal.
+/// The disk space limits of one host. They change all the time, so they do not make two layouts unequal.
 #[derive(Clone, Copy, Debug, Eq)]
 pub(crate) struct Disk {
     /// The most bytes of ranges that moves may bring the host to.
@@ -19,7 +20,7 @@ pub(crate) struct Disk {
 impl Disk {
     pub(crate) fn new(range_bytes: u64, free_bytes: u64, reserve_bytes: u64) -> Self {
         let [ranges, free, reserve] = [range_bytes, free_bytes, reserve_bytes].map(|bytes| bytes.min(BYTES_MAX) as i64);
-        // The journal frees its garbage only below one and a half times the reserve.
+        // The journal frees its garbage only once free space drops below one and a half times the reserve.
         let capacity = ranges + free - 2 * reserve;
         Self {
             fill_bytes: capacity / 100 * FILL_PERCENT,

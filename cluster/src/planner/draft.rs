@@ -3,7 +3,8 @@
 //! Steps are the difference between the current and the planned placement, so a member that the planner moves twice
 //! still costs one step.
 //!
-//! Invariants: no two seats share a host, and no seat goes to a host that another member has yet to leave.
+//! Invariants: no two seats (members of the planned group) share a host, and no seat goes to a host that another member
+//! has yet to leave.
 
 use super::hosts::{HostIndex, Hosts};
 use super::weights::{Footprint, Size};
@@ -14,7 +15,7 @@ use super::{
 use longboat_raft::{GroupId, HostId, ReplicaId, ReplicaKind};
 use std::collections::BTreeSet;
 
-/// What the necessary changes leave of a group.
+/// The result of planning a group's required changes, before balancing.
 pub(super) enum Outcome<'a> {
     Draft(Draft<'a>),
     /// A change is under way.
@@ -37,8 +38,8 @@ pub(super) struct Draft<'a> {
     awaits_leader: bool,
     /// The group's further moves go only to hosts that have been stable.
     is_cautious: bool,
-    /// The group crowds a zone rather than take a host that is unsound or on which the group has failed. The controller
-    /// spreads the group again later.
+    /// The group puts several voters in one zone rather than use a host that is unsound or on which the group has
+    /// failed. The controller spreads the group again later.
     may_crowd: bool,
     /// The group accepts hosts that cannot reach each other, as a new group does if there are no other hosts.
     ignores_links: bool,
@@ -54,7 +55,7 @@ struct Seat {
     /// The present member and its host, unless the seat is new.
     holder: Option<(ReplicaId, HostIndex)>,
     is_running: bool,
-    /// Set if the holder must go, wherever the seat ends up.
+    /// Why the current member must be replaced, even if its replacement stays on the same host.
     forced: Option<Reason>,
     /// Why the seat first moved, if it is not forced.
     moved: Option<Reason>,
@@ -161,7 +162,8 @@ impl<'a> Draft<'a> {
         Ok(Outcome::Draft(draft))
     }
 
-    /// Seats the members, and aborts promotions that cannot finish. Returns whether another change is under way.
+    /// Creates a seat for each member, and aborts promotions that cannot finish. Returns whether another change is
+    /// under way.
     fn read(&mut self, group: &GroupLayout, goal: Goal, options: &PlanOptions, hosts: &Hosts) -> bool {
         let mut is_pending = false;
         for member in &group.members {
@@ -237,8 +239,8 @@ impl<'a> Draft<'a> {
         );
     }
 
-    /// Finds a host for each forced seat that cannot stay where it is. Members that do not run choose first, and voters
-    /// choose before non-voting members.
+    /// Finds a new host for each member that must be replaced and whose current host cannot take the replacement.
+    /// Members that do not run choose first, and voters choose before non-voting members.
     fn evacuate(&mut self, hosts: &Hosts) -> Result<(), SkipReason> {
         let mut order = Vec::from_iter(0..self.seats.len());
         order.sort_by_key(|at| (self.seats[*at].is_running, !self.seats[*at].votes()));
@@ -269,7 +271,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// What a seat, or a new voter, takes of its host.
+    /// The load and disk space that a planned member, or a new voter, adds to its host.
     pub(super) fn footprint(&self, seat: Option<usize>, hosts: &Hosts) -> Footprint {
         hosts.weights().footprint(self.size, seat.map_or(ReplicaKind::Voter, |at| self.seats[at].kind))
     }
@@ -296,7 +298,8 @@ impl<'a> Draft<'a> {
             && (!hosts.accepts(seat.host, self.machine_type) || self.strays.contains(&hosts.id(seat.host)))
     }
 
-    /// Moves voters out of crowded zones. Each move lowers the sum of the squares of the zones' voters, so it ends.
+    /// Moves voters out of crowded zones. Each move lowers the sum of the squared voter counts of the zones, so the
+    /// loop terminates.
     fn spread(&mut self, hosts: &Hosts) {
         loop {
             let improvement = |(at, seat): (usize, &Seat)| {
@@ -377,7 +380,7 @@ impl<'a> Draft<'a> {
         self.seats[returning].host = to;
     }
 
-    /// Returns the seat that balancing may take from `host`, and whether it has a step anyway.
+    /// Returns the planned member that balancing may move off `host`, and whether the plan already moves that member.
     pub(super) fn movable_on(&self, host: HostIndex) -> Option<(usize, bool)> {
         let (at, seat) = self.seats.iter().enumerate().find(|(_, seat)| seat.host == host)?;
         let can_balance = seat.kind == ReplicaKind::Voter && self.is_healthy() && !self.awaits_leader;
@@ -402,7 +405,8 @@ impl<'a> Draft<'a> {
         self.seats.iter().filter_map(Seat::reason).chain(self.removals.iter().map(|(_, _, reason)| *reason)).min()
     }
 
-    /// Aborts come first. Members that do not run are replaced before the others, and removals come last.
+    /// Lists the group's steps. The aborts of stuck moves come first. Members that do not run are replaced before the
+    /// others, and removals come last.
     pub(super) fn steps(&self, hosts: &Hosts) -> Vec<Step> {
         let removals = self.removals.iter().map(|&(replica, from, reason)| {
             (if reason == Reason::Abort { 0 } else { 4 }, Action::Remove { replica, from: hosts.id(from) }, reason)
@@ -450,7 +454,8 @@ impl Seat {
     }
 }
 
-/// Whether `new`, a member that awaits its promotion, has stalled and holds up a repair that needs no free host.
+/// Whether `new`, a member that awaits its promotion, has stalled and blocks the rebuild of another member on that
+/// member's own host.
 fn blocks_refill(group: &GroupLayout, new: &MemberLayout, goal: Goal, hosts: &Hosts) -> bool {
     let Some(machine_type) = &group.machine_type else { return false };
     let rebuildable = group.rebuildable.filter(|host| !group.rebuilt_on.contains(host));
@@ -463,8 +468,9 @@ fn blocks_refill(group: &GroupLayout, new: &MemberLayout, goal: Goal, hosts: &Ho
     group.stalled == Some(new.host) && group.members.iter().any(awaits_refill)
 }
 
-/// Whether the next plan would do without the host of `new`, a member that awaits its promotion. The host is impaired,
-/// or the member has stalled, which bars the host once the move is aborted.
+/// Whether the move to `new`, a member that awaits its promotion, can be aborted because the next plan would not need
+/// its host. Called if that host is impaired, or if the member has stalled, which excludes the host from planning once
+/// the move is aborted.
 fn can_spare(group: &GroupLayout, new: &MemberLayout, may_crowd: bool, options: &PlanOptions, hosts: &Hosts) -> bool {
     let Some(machine_type) = &group.machine_type else { return false };
     let old = group.members.iter().find(|old| new.change == Some(MemberChange::Promotion(Some(old.replica))));
@@ -476,9 +482,10 @@ fn can_spare(group: &GroupLayout, new: &MemberLayout, may_crowd: bool, options: 
         None if has_stalled && wanted.or(group.wanted.by_policy).is_some_and(|wanted| wanted <= present) => {
             return true;
         }
-        // Nothing else records that the group is to grow. A repair comes first.
+        // Keep the new member, because nothing else records that the group is to grow. The exception is a stalled
+        // member that blocks a repair.
         None if wanted.is_none() && !(has_stalled && needs_repair) => return false,
-        // A repair stays on its host.
+        // A repair in place is not moved to another host, unless it has stalled.
         Some(old) if old.host == new.host && !has_stalled => return false,
         Some(old) if group.gives_up(old) => {}
         Some(old) if is_running(old, hosts) && !hosts.layout(hosts.index(old.host)).leaving => return true,
@@ -492,7 +499,7 @@ fn can_spare(group: &GroupLayout, new: &MemberLayout, may_crowd: bool, options: 
     let makes_way = |other: &MemberLayout| other.replica == new.replica && !has_stalled;
     let is_free = |at| group.members.iter().all(|other| makes_way(other) || other.host != hosts.id(at));
     let is_free = |at| is_free(at) && !group.strays.contains(&hosts.id(at));
-    // A recovery that is merely slow must not go round the hosts.
+    // A new member that is merely slow to load its snapshot must not be restarted on one host after another.
     let is_worse = |at| hosts.is_impaired(at) || (has_stalled && hosts.is_last_resort(at, machine_type));
     let takes_any_zone = may_crowd && has_stalled && (needs_repair || old.is_none());
     let is_candidate = |at| is_free(at) && !(takes_any_zone && is_worse(at));

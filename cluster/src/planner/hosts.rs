@@ -14,7 +14,7 @@ pub(super) type HostIndex = usize;
 
 pub(super) struct Hosts {
     hosts: Vec<Host>,
-    /// For each zone, its targets by load.
+    /// For each zone, the hosts that can take replicas, sorted by load.
     zones: Vec<BTreeSet<(usize, HostIndex)>>,
     weights: Weights,
 }
@@ -28,7 +28,7 @@ struct Host {
 }
 
 impl Hosts {
-    /// The host that `goal` decommissions leaves, besides those that the layout marks.
+    /// If `goal` is a decommission, its host is treated as leaving, like the hosts that the layout marks as leaving.
     pub(super) fn new(layout: &Layout, goal: Goal) -> Self {
         let (mut zones, weights) = (BTreeMap::new(), Weights::of(layout));
         let range_bytes = weights.range_bytes(layout);
@@ -91,7 +91,7 @@ impl Hosts {
         replica.bytes == 0 || layout.disk.is_none_or(|disk| range_bytes + replica.bytes <= disk.fill_bytes)
     }
 
-    /// Whether the host is below its disk reserve, and has yet to give up enough ranges.
+    /// Whether the host is below its disk reserve, and the plan has not yet moved enough ranges off it.
     pub(super) fn is_overfull(&self, at: HostIndex) -> bool {
         let Host { layout, range_bytes, .. } = &self.hosts[at];
         layout.health.cause() == Some(HealthCause::LowDiskSpace)

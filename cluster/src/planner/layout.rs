@@ -52,7 +52,7 @@ pub(crate) struct TrackRecord {
     pub(crate) avoided: BTreeSet<String>,
     /// The machine types whose replicas the host may not get.
     pub(crate) barred: BTreeSet<String>,
-    /// The host has been up too briefly for a group to regain its zone there.
+    /// The host has been up too briefly to be used for restoring a group's spread over the zones.
     pub(crate) is_unsettled: bool,
     /// The host keeps restarting, and so is a last resort.
     pub(crate) is_crashing: bool,
@@ -85,10 +85,11 @@ pub struct GroupLayout {
     pub(crate) wanted: Wanted,
     /// The epoch of the group's membership.
     pub(crate) epoch: GroupEpoch,
-    /// The hosts that cannot take a new member, as while another replica of the group is there.
+    /// The hosts that cannot take a new member, for example because they still store another replica of the group.
     pub(crate) strays: Vec<HostId>,
-    /// The hosts whose member has fenced the quorum that serves. Only the repair of such a host replaces it: that
-    /// quorum may have begun anew on empty directories, which only an operator can know.
+    /// The hosts whose member has fenced, and so ignores, the quorum that serves the group. Only the repair of such a
+    /// host replaces it: that quorum may have restarted the group from scratch in empty data directories, which only an
+    /// operator can know.
     pub(crate) dissenters: Vec<HostId>,
     /// The hosts whose member is to be replaced although it is not lost. It counts for the quorum while it runs.
     pub(crate) evicted: Vec<HostId>,
@@ -110,7 +111,7 @@ pub struct GroupLayout {
     pub(crate) is_leaderless: bool,
 }
 
-/// How far a new member has got.
+/// The progress of a new member that is catching up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Joiner {
     pub(crate) replica: ReplicaId,
@@ -237,7 +238,8 @@ impl HostLayout {
         self.health.cause().is_some_and(|cause| cause != HealthCause::Draining)
     }
 
-    /// Whether the controller would move a replica off this host again.
+    /// Whether the host is unfit, low on disk space or crashing, so that the controller would move a new replica off it
+    /// again.
     pub(crate) fn is_unsound(&self) -> bool {
         self.health.is_unfit() || self.health.cause() == Some(HealthCause::LowDiskSpace) || self.record.is_crashing
     }
@@ -271,7 +273,8 @@ impl GroupLayout {
         member.state == MemberState::Lost || self.evicted.contains(&member.host)
     }
 
-    /// Whether a member is non-voting and serves nothing, so that it need not wait for its replacement.
+    /// Whether a member is non-voting and serves nothing, so that it can be removed before its replacement has caught
+    /// up.
     pub(crate) fn is_dispensable(&self, member: &MemberLayout) -> bool {
         (member.kind, member.change) == (ReplicaKind::NonVoting, None)
             && (member.state != MemberState::Running || self.stalled == Some(member.host))

@@ -141,7 +141,8 @@ impl Layout {
         if let Goal::Decommission(host) | Goal::Repair(host) = goal {
             let known = self.hosts.get(&host).ok_or(PlanError::UnknownHost(host))?;
             match goal {
-                // First, because a host that is declared lost counts as leaving until it starts empty.
+                // Check for a down host first, because a host that is declared lost also counts as leaving until it
+                // restarts with an empty data directory.
                 Goal::Repair(_) if !known.up => return Err(PlanError::HostDown(host)),
                 Goal::Repair(_) if known.leaving => return Err(PlanError::HostLeaving(host)),
                 _ => {}

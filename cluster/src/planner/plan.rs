@@ -36,7 +36,7 @@ pub struct PlanOptions {
     /// The fewest zones that a group's voters must span, from 1 to 15, unless the group has fewer voters. The default
     /// is the number of zones that the voters span now. Groups are always spread over as many zones as possible.
     pub min_zones: Option<usize>,
-    /// Whether to move replicas only to even out the hosts. Default: true.
+    /// Whether to also plan moves whose only purpose is to even out the hosts' load. Default: true.
     pub balance: bool,
 }
 

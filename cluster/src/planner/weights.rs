@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 const MEAN: usize = 64;
 /// The weight of a witness or an empty group, which still costs memory and messages.
 const LEAST: usize = 4;
-/// With sizes, hosts count as even within one part in this many, so that growing groups do not cause constant moves.
+/// If groups have sizes, hosts count as balanced while their loads differ by at most the highest load divided by this
+/// number. So growing groups do not cause constant moves.
 const TOLERANCE_SHARE: usize = 10;
 
 /// Keeps the sums of sizes from overflowing.
@@ -25,7 +26,7 @@ pub(super) struct Size {
     is_in_bytes: bool,
 }
 
-/// What one replica takes of its host.
+/// The load and disk space that one replica adds to its host.
 #[derive(Clone, Copy)]
 pub(super) struct Footprint {
     pub(super) weight: usize,
@@ -68,7 +69,7 @@ impl Weights {
         }
     }
 
-    /// The difference between two hosts that is not worth a move.
+    /// The largest difference in load between two hosts that is not worth a move.
     pub(super) fn tolerance(self, highest_load: usize) -> usize {
         if self.total == 0 { 1 } else { highest_load / TOLERANCE_SHARE }
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 const BACKOFF_MIN: Duration = Duration::from_millis(40);
 /// The time between surveys while steps run, unless surveys are slow.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
-/// While steps run, surveys take at most one part in this many of the time.
+/// While steps run, surveys take at most 1/`SURVEY_SHARE` of the time.
 const SURVEY_SHARE: u32 = 10;
 /// How long to wait for what often resolves by itself: a member that is starting, a host that is restarting, or a
 /// removed replica that is deleting its data.
@@ -37,7 +37,7 @@ pub struct Executor {
     options: RebalanceOptions,
     /// Whether the executor only continues a decommission that the catalog records.
     is_resuming: bool,
-    /// Whether a catalog has admitted its decommission.
+    /// Whether the executor's decommission is recorded in a catalog.
     is_recorded: bool,
     steps: Steps,
     joiners: Joiners,
@@ -52,9 +52,9 @@ pub struct Executor {
     settling: Option<Duration>,
     /// Whether the previous survey found no work.
     was_done: bool,
-    /// What the last survey left to wait for.
+    /// A description of what the executor was waiting for after the last survey, for the error if it stalls.
     awaited: String,
-    /// Why a group of the repaired host may have begun anew, as of the last survey.
+    /// The evidence that a group on the repaired host may have restarted from an empty log, as of the last survey.
     dispute: Option<String>,
 }
 
@@ -102,7 +102,8 @@ impl Executor {
         let _entry =
             self.leaving().filter(|_| !self.options.dry_run).map(|host| self.surveyor.node.decommissions.enter(host));
         let mut survey = self.survey(false).await?;
-        // The mark of a leaving host would outlast the founding.
+        // Refuse a decommission before the cluster is founded, because the host would still be marked as leaving
+        // afterwards.
         if self.leaving().is_some() && self.host.awaits_cluster() && survey.survey.sightings().next().is_none() {
             return Err(ClusterError::NotFounded.into());
         }
@@ -211,12 +212,12 @@ impl Executor {
         &mut self,
         mut report: impl FnMut(&RebalanceProgress) -> ControlFlow<()>,
     ) -> Result<(Surveyed, Plan), RebalanceError> {
-        // Jitter keeps two executors from planning in step.
+        // Jitter keeps two executors from always planning at the same moments.
         let mut rng = Rng::new(self.host.config.host.0 ^ self.host.clock.now().0);
         let (mut idle_survey, mut busy_survey) = (Duration::ZERO, Duration::ZERO);
         let (mut reported, mut report_due) = (RebalanceProgress::default(), Duration::ZERO);
         loop {
-            // Moves that are only ever aborted must end in a stall.
+            // An abort does not count as progress, so that endlessly aborted moves trigger the stall timeout.
             if self.steps.collect(now(&self.host)).iter().any(|step| step.reason != Reason::Abort) {
                 self.note_progress();
             }
@@ -265,7 +266,8 @@ impl Executor {
             Ok(plan) => plan,
             Err(error) => {
                 self.steps.clear();
-                // A host that is barred may be all that the plan lacks.
+                // Planning may have failed only because a host is in its backoff after a failed move. If so, try again
+                // later.
                 return if self.steps.targets.bars_any(time) { Ok(None) } else { self.blocked(error.into()) };
             }
         };

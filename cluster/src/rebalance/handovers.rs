@@ -1,7 +1,7 @@
 //! Moves a group's leadership away from a leader that cannot save the snapshot for a new member.
 //!
-//! The voters take turns to lead. A save continues after its leader's term ends. So a healthy voter that was wrongly
-//! suspected has the snapshot on its next turn.
+//! The voters take turns to lead. A save continues after its leader's term ends. So a voter whose save was merely slow
+//! has the snapshot ready when it next leads.
 
 use crate::Node;
 use crate::planner::{GroupLayout, Layout, MemberLayout, MemberState, Source};
@@ -37,7 +37,8 @@ impl Handovers {
         self.0.get(&group).is_some_and(|record| record.is_blocked)
     }
 
-    /// Takes note of a survey, and asks the leaders whose saves hang or fail to hand over.
+    /// Updates the state from a survey, and transfers leadership away from each leader whose snapshot saves hang or
+    /// fail.
     pub(crate) fn review(&mut self, node: &Node, layout: &Layout, now: Duration) {
         self.0.retain(|id, _| layout.groups.get(id).is_some_and(|group| !group.joiners.is_empty()));
         for (&id, group) in layout.groups.iter().filter(|(_, group)| group.machine_type.is_some()) {

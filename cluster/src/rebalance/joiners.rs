@@ -1,4 +1,4 @@
-//! Times the new members of moves, to find those that make no progress, whatever the cause.
+//! Tracks how the new members of moves catch up, to find those that make no progress, whatever the cause.
 
 use crate::planner::{Hindrance, Joiner, Layout};
 use crate::timing::Timing;
@@ -26,12 +26,13 @@ struct Record {
     applied: Index,
     received_bytes: u64,
     received_bytes_max: u64,
-    /// The time without progress since the member last got further than ever before.
+    /// The time without progress since the member last exceeded its highest applied index or snapshot byte count.
     idle: Duration,
 }
 
 impl Joiners {
-    /// Takes note of a survey, and marks the groups whose new member has been idle for its `patience`.
+    /// Updates the progress from a survey. Marks a group as stalled if its new member has made no progress for the time
+    /// that `patience` returns.
     pub(crate) fn mark(
         &mut self,
         layout: &mut Layout,

@@ -3,7 +3,8 @@
 use crate::planner::{PlanError, PlanOptions};
 use std::time::Duration;
 
-/// The limit of the concurrency and of the rate. Each step under way holds a few host calls.
+/// The upper limit for the number of concurrent moves and for moves per second. Each running step keeps a few calls to
+/// other hosts in flight.
 const MOVES_MAX: usize = 1024;
 /// The limit of the stall timeout, in milliseconds: a week.
 const STALL_MS_MAX: usize = 604_800_000;

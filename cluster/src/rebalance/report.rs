@@ -40,8 +40,9 @@ pub struct RebalanceReport {
     pub skipped: Vec<Skipped>,
     /// See [`Plan::unhealthy`](crate::planner::Plan::unhealthy).
     pub unhealthy: Vec<GroupId>,
-    /// The hosts that did not answer, if they are enough to hold all replicas of a group. While the catalog does not
-    /// answer, the list also has the hosts that may have lost a whole group. The report does not list such a group.
+    /// The hosts that did not answer, if there are so many that all replicas of some group could be on them. While the
+    /// catalog does not answer, the list also has the hosts that may have lost a whole group. The report does not list
+    /// such a group.
     pub unsurveyed: Vec<HostId>,
     /// In the dry run of a decommission, why the host could not be retired. In the dry run of a repair, why the repair
     /// would fail.

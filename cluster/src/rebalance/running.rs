@@ -17,7 +17,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Decommissions(Arc<Mutex<Vec<Weak<HostId>>>>);
 
 impl Decommissions {
-    /// Lists `host` until the result is dropped.
+    /// Registers a running decommission of `host`, until the returned value is dropped.
     pub(crate) fn enter(&self, host: HostId) -> Arc<HostId> {
         let (entry, mut all) = (Arc::new(host), self.0.lock());
         all.retain(|other| other.strong_count() > 0);

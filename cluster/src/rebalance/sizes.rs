@@ -27,8 +27,8 @@ impl Cluster {
     /// Tells the [planner](crate::planner) how large a group is, so that it evens out sizes instead of replica counts.
     ///
     /// Use any unit, but the same unit for all groups. Call this method on each host that runs the group, whenever the
-    /// size has changed much. The call does not block. The largest report counts, and a group without a report counts
-    /// as average.
+    /// size has changed much. The call does not block. The planner uses the largest size that any host reports, and
+    /// assumes the average size for a group without a report.
     ///
     /// A report lasts until the replica or its host stops. A report for a group that does not run here is ignored.
     pub fn report_size(&self, group: GroupId, size: u64) {

@@ -1,7 +1,7 @@
 //! Starts the steps of the current plan within the limits, and collects their results.
 //!
 //! Invariant: only the first step of a group is queued, under the epoch and change ID that it was planned from. The
-//! next plan holds the rest.
+//! group's later steps come from the next plan.
 
 use super::handovers::Handovers;
 use super::targets::Targets;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// How often the steps are polled. The rate limit allows the starts of one tick at once.
+/// How often the steps are polled. The rate limit lets all steps that are due within one tick start together.
 pub(crate) const TICK: Duration = Duration::from_millis(10);
 
 /// After this many plans, the executor takes over a move whose new member has not started. The plans take a few seconds
@@ -28,7 +28,7 @@ pub(crate) struct Steps {
     /// By target host, each step with its rank in the plan.
     queued: BTreeMap<Option<HostId>, VecDeque<(usize, Planned)>>,
     running: Vec<Running>,
-    /// The targets of the changes under way that this executor does not wait for.
+    /// The target hosts of the membership changes that are under way without a running step of this executor.
     others: Vec<Option<HostId>>,
     /// The planned steps that have not started.
     remaining: usize,
@@ -50,7 +50,7 @@ pub(crate) struct Steps {
 
 struct Planned {
     step: Step,
-    /// What the step was planned from.
+    /// The group's epoch and membership change ID when the step was planned.
     basis: Basis,
     machine: String,
     /// The step replaces a member whose removal need not wait for the new member.
@@ -87,7 +87,7 @@ pub(crate) fn is_conflict(error: &PlacementError) -> bool {
     matches!(error, MembershipChanged { .. } | EpochMismatch { .. } | MoveInProgress { .. } | NotAMember(_) | Cancelled)
 }
 
-/// Whether a step's failure is due to its target, so that another host may do.
+/// Whether a step's failure is due to its target, so that the step may succeed with another target host.
 fn blames(error: &PlacementError, group: GroupId, target: HostId) -> bool {
     use PlacementError::{Failed, GroupExists, HostOccupied, NoFactory, NoLeader, Quarantined, Timeout};
     match error {
@@ -117,7 +117,8 @@ impl Steps {
         }
         for Running { step, basis, .. } in &self.running {
             let Some(group) = layout.groups.get_mut(&step.group) else { continue };
-            // A step that was taken over is in the membership from its start.
+            // Skip a step whose new member the survey already shows, as it always does for a move that this executor
+            // has taken over.
             if group.members.iter().any(|member| member.change.is_some() && Some(member.host) == step.action.target()) {
                 continue;
             }
@@ -163,7 +164,7 @@ impl Steps {
             }
             let machine = group.machine_type.clone().unwrap_or_default();
             let planned = Planned { step, basis: basis_of(group), machine, is_swap };
-            // An abort or a swap overtakes the move that it ends.
+            // An abort or a swap does not wait for the running move that it cancels.
             let is_superseded = |Running { step: earlier, .. }: &Running| {
                 let is_ended = if is_swap { earlier.action.target() == given_up } else { given_up.is_some() };
                 earlier.group == step.group && earlier.reason != Reason::Abort && is_ended
@@ -257,7 +258,8 @@ impl Steps {
                     self.problem = None;
                     step.action.target().into_iter().for_each(|to| self.targets.note_success(to, machine.clone()));
                 }
-                // Going on with a stale plan would overshoot.
+                // Somebody else is changing the cluster too. Continuing with the stale plan would move too many
+                // replicas.
                 Poll::Ready(Err(error)) if is_conflict(&error) => self.queued.clear(),
                 Poll::Ready(Err(error)) => {
                     tracing::warn!(%error, "failed to {step}");
@@ -274,7 +276,7 @@ impl Steps {
         &self.done[before..]
     }
 
-    /// Whether only a new survey can bring news.
+    /// Whether no step is running or about to start, so that nothing changes until the next survey.
     pub(crate) fn is_idle(&self) -> bool {
         self.running.is_empty() && (self.queued.values().all(VecDeque::is_empty) || !self.others.is_empty())
     }

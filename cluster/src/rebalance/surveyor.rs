@@ -1,4 +1,5 @@
-//! Takes surveys for executors and the controller, and remembers what they need in between.
+//! Surveys the cluster for executors and the controller, and keeps the state that they need from one survey to the
+//! next.
 //!
 //! Each survey begins by exchanging the table of decommissions. The exchange is cheap, and shows which hosts are up.
 
@@ -33,7 +34,7 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Surveys a cluster, and remembers what it needs between surveys.
 pub struct Surveyor {
     pub(super) node: Arc<Node>,
-    /// The merged table of all hosts that have answered.
+    /// The table of decommissions, merged from all hosts that have answered.
     marks: Marks,
     /// The hosts whose last call failed. Calls to these hosts are not retried.
     down: BTreeSet<HostId>,
@@ -106,7 +107,7 @@ impl Surveyed {
     /// group's quorum ignores a member that serves.
     pub(super) async fn dispute(&self, node: &Node, repaired: HostId) -> Option<String> {
         let Layout { hosts, groups, .. } = &self.found.layout;
-        // The repaired host's own replica is kept or given up by `accept_data_loss`.
+        // Skip the repaired host's own replica: `accept_data_loss` decides whether it is kept.
         let dissents = |it: &Sighting<'_>| {
             it.host != repaired && groups.get(&it.row.group).is_some_and(|of| of.dissenters.contains(&it.host))
         };
@@ -131,7 +132,7 @@ impl Surveyed {
         fences.into_iter().find_map(|(by, host, (group, epoch), replica)| {
             let members = &groups.get(&group).filter(|found| found.epoch == epoch)?.members;
             members.iter().find(|it| it.host == repaired)?;
-            // A group that has begun anew may have another ID on that host.
+            // If the group has restarted from scratch, its member on that host may have a different replica ID.
             let there = members.iter().filter(|it| it.host == host).max_by_key(|it| it.replica == replica)?;
             let mut removals = members.iter().filter_map(|it| removed.get(&(it.host, group)));
             if there.state != MemberState::Running || removals.any(|ids| ids.contains(&replica)) {
@@ -192,7 +193,8 @@ impl Surveyor {
         self.survey_among(hosts, scope).await
     }
 
-    /// Surveys the hosts that an exchange has just found up, and any others that the `scope` asks through them.
+    /// Surveys the hosts that `exchange` has just found up. If `scope` allows relays, also surveys the other hosts
+    /// through them.
     pub(crate) async fn survey_among(
         &mut self,
         mut hosts: BTreeMap<HostId, HostLayout>,
@@ -278,7 +280,7 @@ impl Surveyor {
         }
     }
 
-    /// Calls a host until it answers, or its grace is over.
+    /// Calls a host until it answers, or `CONNECT_GRACE` has passed.
     async fn ask(&self, to: HostId, request: &Call) -> Result<Result<Answer, String>, CallError> {
         let (rpc, until) = (self.node.rpc(), self.node.rpc().after(CONNECT_GRACE));
         loop {

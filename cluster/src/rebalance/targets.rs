@@ -47,7 +47,7 @@ impl Targets {
         }
     }
 
-    /// Moves that fail together count once.
+    /// Records a failed move to `host`. Further failures during the resulting backoff do not extend it.
     pub(super) fn note_failed_move(&mut self, host: HostId, machine: String, error: String, now: Duration) {
         let record = self.records.entry((host, machine)).or_default();
         if !record.bars(now) {
@@ -82,7 +82,7 @@ impl Targets {
         self.rebuilt.retain(|(_, host), _| is_kept(*host));
     }
 
-    /// Tells each group where its state machine has hung or failed, and where it was rebuilt.
+    /// Marks in each group's layout the hosts where its state machine has hung or failed, and where it was rebuilt.
     pub(crate) fn mark_evicted(&mut self, layout: &mut Layout, now: Duration) {
         self.evicted.retain(|_, evicted_at| now < *evicted_at + MEMORY);
         for (id, host) in self.evicted.keys() {

@@ -19,14 +19,14 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub struct MissingReplicas {
     has_started: AtomicBool,
-    /// The peers that are still being asked. Each peer has the groups in which it last found this host's replica
-    /// missing.
+    /// The peers that are still being asked. Each maps to the groups that, by its last report, should have a replica on
+    /// this host but have none.
     peers: Mutex<BTreeMap<HostId, Vec<GroupId>>>,
 }
 
 impl MissingReplicas {
-    /// Starts the search, and the replicas that it finds. Only the first call counts. Call this after resuming the
-    /// stored replicas.
+    /// Starts the search, and the replicas that it finds. Only the first call has an effect. Call this after resuming
+    /// the stored replicas.
     pub fn search(node: &Arc<Node>) {
         let running = node.host().registry.running();
         if node.missing.has_started.swap(true, Ordering::SeqCst) || running.is_empty() {
@@ -82,7 +82,8 @@ async fn search_at(node: &Arc<Node>, peer: HostId, began: Time) {
     node.missing.peers.lock().remove(&peer);
 }
 
-/// Whether every replica has found its group. Until then it may be this host that is cut off, and not its peer.
+/// Whether every local replica knows a leader or has caught up since the restart. Until then it may be this host that
+/// is cut off, and not its peer.
 fn has_rejoined(node: &Node) -> bool {
     let host = node.host();
     let mut own = host.registry.running().into_iter().filter(|replica| !host.factories.is_catalog(replica.group));

@@ -19,16 +19,18 @@ use longboat_engine::calls::CallError;
 use longboat_raft::{HostId, Time};
 use std::time::Duration;
 
-/// The shortest and the longest pause between two listings of a host.
+/// The shortest and the longest pause between two requests for a peer's list of replicas.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The pause before the next listing. The pause grows with the time since the first listing.
+/// The pause before the next request for a peer's list of replicas. The pause grows with the time since the first
+/// request.
 fn pause_after(node: &Node, first: Time) -> Duration {
     Duration::from_nanos(node.rpc().now().nanos_since(first) / 16).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
-/// The report of a peer that has started its replicas. The report has this host's counterparts.
+/// Fetches a peer's report of its replicas whose membership names this host. Fails while the peer is still starting its
+/// replicas.
 async fn counterparts(node: &Node, peer: HostId) -> Result<Report, CallError> {
     let scope = Scope { only: Selection::Naming(node.rpc().id()), ..Scope::new(CALL_TIMEOUT, Consult::Never) };
     Some(report_of(node, peer, &scope).await?).filter(|report| report.setup.is_ready).ok_or(CallError::Busy)

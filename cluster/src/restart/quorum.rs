@@ -1,8 +1,8 @@
 //! Finds the groups whose other voters could not commit without this host, because some lag, have no replica yet, or
 //! cannot reach each other.
 //!
-//! A follower does not know the progress of the other followers, so their hosts are asked. A voter counts once it has
-//! applied what the local replica knew to be committed when the check began.
+//! A follower does not know the progress of the other followers, so their hosts are asked. A voter counts towards the
+//! quorum once it has applied what the local replica knew to be committed when the check began.
 
 use super::{PAUSE_MIN, counterparts};
 use crate::rpc::FanOut;
@@ -30,12 +30,12 @@ struct Ballot {
     /// The other voters that are not known to have applied `commit`: their hosts, and what they have applied.
     behind: Vec<(ReplicaId, HostId, Index)>,
     current: Vec<(ReplicaId, HostId)>,
-    /// The first voter ignores the second.
+    /// The pairs of voters in which the first has fenced, and so ignores, the second.
     fences: BTreeSet<(ReplicaId, ReplicaId)>,
 }
 
-/// Resolves to the `selected` groups that have no quorum of current voters on other hosts. Waits up
-/// to `timeout` for voters that are catching up.
+/// Resolves to the `selected` groups that have no quorum of caught-up voters on other hosts. Waits up to `timeout` for
+/// voters that are catching up.
 pub fn groups_at_risk(
     node: &Arc<Node>,
     selected: impl Fn(GroupId) -> bool,
@@ -53,7 +53,7 @@ pub fn groups_at_risk(
             if poll_voters(&task, &mut ballots).await {
                 stalled_at = rpc.after(STALL);
             }
-            // The group may have left this host meanwhile.
+            // This host's replica of the group may have stopped or moved away meanwhile.
             ballots.retain(|group, _| task.host().group(*group).is_some());
             if ballots.is_empty() || began >= deadline.min(stalled_at) {
                 return Ok(ballots.into_keys().collect());
@@ -127,12 +127,12 @@ impl Ballot {
         has_advanced
     }
 
-    /// Counts the voter on `host` as current.
+    /// Marks the voter on `host` as caught up.
     fn count(&mut self, host: HostId) {
         self.current.extend(self.behind.extract_if(.., |(_, on, _)| *on == host).map(|(id, on, _)| (id, on)));
     }
 
-    /// Whether a current voter that can lead reaches a quorum of current voters.
+    /// Whether a caught-up voter that can lead is connected to a quorum of caught-up voters.
     fn has_quorum(&self, mesh: &Mesh) -> bool {
         self.current.iter().filter(|(id, _)| !self.membership.is_witness(*id)).any(|(own, leader)| {
             let follows = |id| self.current.iter().any(|(voter, host)| *voter == id && mesh.works(*leader, *host));

@@ -1,4 +1,4 @@
-//! Finds the stored replicas that a restart has left stopped, although their managed groups count on them.
+//! Finds the stored replicas that a restart has left stopped, although their managed groups still need them.
 //!
 //! Such a replica lacks its factory, or the record of its factory. The replica looks like an unmanaged or obsolete
 //! replica, so the host keeps asking its peers while the replica stays stopped.
@@ -20,7 +20,7 @@ type Replicas = BTreeMap<GroupId, ReplicaId>;
 pub struct UnstartedMembers(Mutex<Option<Replicas>>);
 
 impl UnstartedMembers {
-    /// Watches these `stopped` replicas until each runs or is removed. Only the first call counts.
+    /// Watches these `stopped` replicas until each runs or is removed. Only the first call has an effect.
     pub fn watch(node: &Arc<Node>, mut stopped: Replicas) {
         let (factories, has_factories) = (&node.host().factories, !node.host().factories.names().is_empty());
         let may_be_managed = |group, own| has_factories || factories.record_of(group, own).is_some();
@@ -35,7 +35,7 @@ impl UnstartedMembers {
         }
     }
 
-    /// The groups that count on a stopped replica of this host, or have yet to be asked.
+    /// The groups that need a stopped replica of this host, or for which the peers have not been asked yet.
     pub fn groups(node: &Node) -> Vec<GroupId> {
         let needed = node.unstarted_members.0.lock().clone().into_iter().flatten();
         needed.filter(|(group, own)| is_stopped(node.host(), *group, *own)).map(|(group, _)| group).collect()

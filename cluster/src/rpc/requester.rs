@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The events after which a group can disappear without a record, so that its ID begins again in the first epoch.
+/// Counts the events that can erase a group without a record of its deletion. After such an event, a new group may
+/// reuse the ID and start in the first epoch again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Losses {
     /// The rebuilds and restores of the catalog.
@@ -27,7 +28,7 @@ pub trait Roster: Send + Sync {
     fn peer_level(&self, host: HostId) -> Option<u32>;
     /// The cluster's finalized feature level, or a lower level.
     fn finalized_level(&self) -> u32;
-    /// The cluster's losses.
+    /// The numbers of stores and catalogs that the cluster has lost.
     fn losses(&self) -> Losses;
     /// Why no host is connected, if none is.
     fn isolation(&self) -> Option<String>;
@@ -100,8 +101,8 @@ impl Requester {
         self.roster()?.isolation()
     }
 
-    /// What a timeout adds to its text if an external client reaches only some hosts. The health check cannot detect
-    /// that condition.
+    /// The text to append to a timeout error if an external client reaches only some hosts. The health check cannot
+    /// detect that condition.
     pub fn unreached(&self) -> String {
         let hosts = self.roster().map(|roster| roster.unreached()).unwrap_or_default();
         if hosts.is_empty() { String::new() } else { format!("; this client cannot reach {}", hosts.join(", ")) }
@@ -174,8 +175,8 @@ impl Requester {
         reply::<C>(self.calls.call(to, C::SERVICE, request.encode(), timeout))
     }
 
-    /// Like [`Requester::call`], but a host that is paused or cut off soon fails as if it had crashed. The request may
-    /// still run there afterwards.
+    /// Like [`Requester::call`], but a call to a host that is paused or cut off soon fails as if that host had crashed.
+    /// The request may still run there afterwards.
     pub fn ask<C: Call>(
         &self,
         to: HostId,

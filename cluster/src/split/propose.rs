@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The feature level from which an entry may name a generation.
+/// The feature level from which a split's log entry may include `generation_max`.
 const GENERATION_LEVEL: u32 = 5;
 /// The pause before another attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -97,7 +97,8 @@ async fn attempt_split(
     let SplitRequest { child, machine_type, argument, .. } = request;
     let (machine_type, argument) = (machine_type.clone(), Bytes::clone(argument));
     let nonce = crate::nonce::draw(parent);
-    // The members are built after the check, which makes the stores of all reachable hosts known.
+    // Build the child's members after the check, because the check connects to all reachable hosts and so learns their
+    // store IDs.
     let first_members = child_members(parent, &members)?;
     let generation_max = request.generation_max.filter(|_| parent.host.finalized_level() >= GENERATION_LEVEL);
     let begin = SplitBegin { child: *child, machine_type, argument, members: first_members, nonce, generation_max };
@@ -115,7 +116,7 @@ async fn attempt_split(
     })
 }
 
-/// The child's members. Fences are per group, so each member names its store.
+/// The child's members. The child does not inherit the parent's fences, so each member records its host's store ID.
 fn child_members(parent: &GroupShared, current: &Membership) -> Result<Membership, RequestError> {
     // A replica without voters is joining.
     if current.is_joint() || !current.promotions.is_empty() || current.voters.is_empty() {
@@ -175,7 +176,8 @@ async fn check_hosts(
     }
 }
 
-/// A reply for a task that a closing host may drop after it has proposed the split.
+/// A reply that reports an unknown outcome if it is dropped, because a closing host may drop the task after the task
+/// has proposed the split.
 pub(super) struct UnknownOnDrop(pub(super) Reply<SplitDone>);
 
 impl Drop for UnknownOnDrop {

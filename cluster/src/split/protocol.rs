@@ -173,7 +173,8 @@ impl Call {
     }
 }
 
-/// An error without a kind of its own keeps only whether the split may still happen.
+/// Encodes an answer. For an error that has no wire code of its own, only whether the split may still happen is
+/// preserved.
 pub(super) fn encode_answer(answer: &Answer) -> Bytes {
     let (kind, first, second, text) = match answer {
         Ok(index) => (0, index.0, 0, ""),

@@ -1,7 +1,7 @@
 //! Records a split in the catalog: its intent before, and its outcome after.
 //!
-//! Invariant: the parent's record is read after the intent is committed. A restore records its new epoch before its
-//! last look at the intents, so either the restore waits for this split, or this split is refused.
+//! Invariant: the parent's record is read after the intent is committed. A restore records its new epoch before it
+//! reads the intents for the last time, so either the restore waits for this split, or this split is refused.
 
 use super::forward::{find_parent, forward, split_group};
 use super::propose::{UnknownOnDrop, start};
@@ -17,7 +17,7 @@ use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Like [`split_group`], but the catalog decides the child's ID.
+/// Like [`split_group`], but the catalog decides whether the child's ID is free.
 ///
 /// # Errors
 /// As [`split_group`].

@@ -74,8 +74,9 @@ pub(super) fn splittable(host: &HostShared, parent: GroupId) -> Option<Arc<Group
     host.group(parent).filter(|shared| !shared.witness && !shared.is_stopping() && is_member(shared))
 }
 
-/// Resolves to whether a majority of the hosts of a child's first `voters` have its tombstone. A majority had no such
-/// tombstone before the split, so at least one tombstone belongs to the child.
+/// Resolves to whether a majority of the hosts of a child's first `voters` have a tombstone for the child's group ID. A
+/// majority had no such tombstone before the split, so at least one of the tombstones is the child's, and not that of
+/// an earlier group with the same ID.
 pub(crate) fn is_child_removed(
     host: &HostShared,
     child: GroupId,

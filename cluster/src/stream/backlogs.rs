@@ -1,8 +1,8 @@
 //! The changes that a host keeps in memory for the cursors of all its replicas, and the optional limit on their sum.
 //!
-//! Invariants: a host only proposes an expiry, so all replicas of the group expire the cursor at the same index. A host
-//! counts only replicas that have passed a read barrier: a replica that is behind has changes that were acknowledged
-//! long ago.
+//! Invariants: a host expires a cursor only by proposing the expiry to the group's log, so all replicas of the group
+//! expire the cursor at the same index. A host counts only replicas that have passed a read barrier: a lagging replica
+//! still stores changes that were acknowledged long ago.
 
 use super::service;
 use crate::{ClusterError, Node};
@@ -34,11 +34,11 @@ impl Backlogs {
         Self::of_replicas(host.registry.running())
     }
 
-    /// Reads the replicas with cursors that are up to date.
+    /// Reads the cursors of those replicas that pass a read barrier, and so are up to date.
     async fn current(host: &HostShared) -> Self {
         let mut replicas = host.registry.running();
         replicas.retain(|replica| replica.cursors().is_some());
-        // A simulation must repeat the order of the barriers.
+        // Sort, so that the read barriers are issued in a deterministic order in simulations.
         replicas.sort_unstable_by_key(|replica| replica.group);
         let barrier = |replica: Arc<GroupShared>| {
             Some((replica.enqueue_read_index(replica.deadline_after(TIMEOUT)).ok()?, replica))
@@ -81,7 +81,8 @@ impl Backlogs {
     /// The cursors whose expiry brings the backlogs down to `bytes_max`.
     ///
     /// A watch has a cursor with the same name in each of its ranges, and fails if any of those cursors expires. So the
-    /// names that have failed already go first, and then the name with the most lag in all groups.
+    /// cursors of watches that have already failed are expired first, and then those of the name with the most lag
+    /// summed over all groups.
     fn excess(&self, bytes_max: u64) -> Vec<&(GroupId, CursorInfo)> {
         let (mut totals, mut lags) = (BTreeMap::<&str, u64>::new(), BTreeMap::<GroupId, Vec<u64>>::new());
         let mut ranked = Vec::from_iter(self.cursors.iter().filter(|(_, cursor)| cursor.lag_bytes > 0));
@@ -98,7 +99,7 @@ impl Backlogs {
             if let Some(own) = others.iter().position(|lag| *lag == cursor.lag_bytes) {
                 others.remove(own);
             }
-            // The group keeps what its other cursors need.
+            // The expiry frees only the changes that the group's other cursors do not need.
             bytes -= cursor.lag_bytes.saturating_sub(others.first().copied().unwrap_or(0));
             is_needed
         });

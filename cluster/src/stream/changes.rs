@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
-/// How long a replica holds a request while there is no change. Each such request costs one read barrier.
+/// How long a replica waits for a new change before it answers a long poll with an empty page. Each such request costs
+/// one read barrier.
 const POLL_WAIT: Duration = Duration::from_secs(2);
 
 /// One item of a change stream.
@@ -53,7 +54,7 @@ impl<C: Codec> Change<C> {
 pub struct ChangeStream<C> {
     /// Parents come before their children.
     feeds: Vec<Feed>,
-    /// The feed that is polled first. It keeps its turn until its page is used up.
+    /// The feed that is polled first. It stays first until all changes of its current page have been yielded.
     turn: usize,
     follows_splits: bool,
     timeout: Duration,
@@ -137,8 +138,8 @@ impl Feed {
             StreamError::Gap(Gap { resume: Some(_), .. }) => (State::Idle, None),
             // The changes before the error can still be acknowledged.
             StreamError::Decode { .. } | StreamError::Closed => (State::Ended, self.yielded),
-            // The group may return, and repeat its changes. The child's changes must not be acknowledged without the
-            // group's changes.
+            // The group may become available again, and then redeliver its unacknowledged changes. The child's changes
+            // must not be acknowledged without the group's changes.
             StreamError::UnknownGroup(_) if self.last_split > *self.acked.lock() && self.cursor.remains().is_none() => {
                 (State::Ended, self.yielded)
             }
@@ -227,7 +228,8 @@ impl<C: Codec> ChangeStream<C> {
             }
         };
         self.feeds[0].cursor.spawn(async move {
-            // Otherwise a restart could repeat a parent's old commands, but not its child's newer ones.
+            // Acknowledge the groups with a split first, in order. Otherwise a restart could repeat a parent's old
+            // commands, but not its child's newer ones.
             for ack in splits {
                 start(ack).await?;
             }

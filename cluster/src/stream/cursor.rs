@@ -26,7 +26,7 @@ const SHOWN_CHARS_MAX: usize = 100;
 ///
 /// A handle and its clones remember the [generation](CursorInfo::generation) that they have seen. If another handle
 /// deletes the cursor and creates it again, the next call that would skip or acknowledge changes fails with a [`Gap`].
-/// From then on the handle stands for the new cursor.
+/// From then on the handle refers to the new cursor.
 #[derive(Clone, Debug)]
 pub struct Cursor {
     route: Route,
@@ -34,7 +34,7 @@ pub struct Cursor {
     seen: Arc<Mutex<Option<Seen>>>,
 }
 
-/// The cursor that a handle stands for.
+/// The generation and last known position of the cursor that a handle refers to.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     generation: StreamPosition,
@@ -83,7 +83,7 @@ pub struct ChangePage<C> {
     pub changes: Vec<Change<C>>,
     /// The position after which the next page starts.
     pub next: StreamPosition,
-    /// Whether the page reaches every change that had completed when it was requested.
+    /// Whether the page extends to the end of the stream, as it was when the page was requested.
     pub at_end: bool,
 }
 
@@ -226,7 +226,7 @@ impl Cursor {
         Ok(page)
     }
 
-    /// Remembers a cursor, unless it has replaced the cursor that the handle stands for.
+    /// Remembers a cursor's position, unless that cursor is a newer generation than the one that the handle refers to.
     fn note(&self, found: Seen) {
         let mut seen = self.seen.lock();
         let seen = seen.get_or_insert(found);
@@ -235,7 +235,7 @@ impl Cursor {
         }
     }
 
-    /// Makes the handle stand for the `new` cursor, and returns the gap before it.
+    /// Makes the handle refer to the `new` cursor, and returns the gap before it.
     fn replaced(&self, old: Seen, new: &CursorInfo) -> StreamError {
         *self.seen.lock() = Some(Seen::of(new));
         StreamError::Gap(Gap {
@@ -245,7 +245,7 @@ impl Cursor {
         })
     }
 
-    /// Forgets the cursor if `error` has reported a gap already.
+    /// Forgets the cursor's generation if `error` is a gap, so that the next call does not report the same gap again.
     fn failed(&self, error: StreamError) -> StreamError {
         if matches!(error, StreamError::Gap(_)) {
             *self.seen.lock() = None;

@@ -1,7 +1,7 @@
 //! Finds a replica of a group that can serve a cursor request, and retries on the others.
 //!
 //! An attempt with an unknown outcome may still arrive after its call has returned. Creations and deletions therefore
-//! name the state that they were prepared on.
+//! carry the cursor state that the caller has read, so that a late attempt is refused as stale.
 
 use super::service::PAGE_TRANSFER_MAX;
 use super::{CursorCall, Gap, StreamError};
@@ -21,7 +21,7 @@ use std::time::Duration;
 /// The most time that one replica has to serve a request.
 const ATTEMPT_MAX: Duration = Duration::from_secs(8);
 
-/// The way to one group.
+/// The routing state for cursor requests to one group.
 #[derive(Clone)]
 pub(crate) struct Route {
     rpc: Requester,
@@ -70,7 +70,8 @@ impl Pass {
         (self.is_found && self.remains.is_none()).then_some("none of its replicas is running")
     }
 
-    /// The remains of a deleted group. A minority of the `hosts` may not know how far its log got.
+    /// What the hosts remember of the group, if it was deleted. This needs answers from a majority of the `hosts`,
+    /// because a minority may not know where the group's log ended.
     fn deleted(self, hosts: usize) -> Option<Remains> {
         self.remains.filter(|_| !self.is_found && 2 * self.denials > hosts)
     }
@@ -103,7 +104,7 @@ impl Route {
         CursorCall::spawn(self.rpc.calls(), task)
     }
 
-    /// Like [`Self::spawn`], for a task that a close need not wait for.
+    /// Like [`Self::spawn`], for a task that a closing host or connection need not wait for.
     pub(super) fn listen<T: Send + 'static>(
         &self,
         task: impl Future<Output = Result<T, StreamError>> + Send + 'static,
@@ -161,7 +162,8 @@ impl Route {
         }
     }
 
-    /// The cursors and the fence.
+    /// Reads the group's cursors, and the fence position that a creation must carry so that stale creations are
+    /// refused.
     async fn prepare(&self, attempts: &mut Attempts) -> Result<(Vec<CursorInfo>, StreamPosition), StreamError> {
         let accept = |response| match response {
             Response::Prepared(cursors, fence) => Some(Ok((cursors, fence))),
@@ -271,7 +273,8 @@ impl Route {
         let remaining = self.remaining(attempts);
         let timeout = attempts.timeout.within(ATTEMPT_MAX);
         let call = (self.group, request);
-        // Only a stream waits for changes. After a timeout it would ask for the same page again.
+        // Only a stream's reads wait for changes. Give their pages longer to arrive, because after a timeout the stream
+        // would only request the same page again.
         let limit = if wait.is_zero() { remaining } else { remaining.max(PAGE_TRANSFER_MAX) };
         let response = self.rpc.attempt(host, &call, remaining.min(wait + timeout), limit).await;
         let (reason, may_have_run) = match &response {

@@ -1,7 +1,8 @@
 //! Serves other hosts' requests about cursors from the local replicas, as the change stream service.
 //!
-//! Invariant: a replica that may be stale only returns changes, which are committed. It returns a refusal or an empty
-//! page only after a read barrier, so a partitioned replica causes an error instead of silence.
+//! Invariant: a replica that may be stale answers only if it has changes to return, which is safe because they are
+//! committed. It returns a refusal or an empty page only after a read barrier, so a partitioned replica causes an error
+//! instead of silence.
 
 use crate::Node;
 use longboat_engine::calls::{self, Access, CallError, Service};
@@ -15,8 +16,8 @@ use longboat_rsm::lineage::Remains;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a stream waits for a page that is not lost. The page may spend half of this waiting for its turn on the
-/// link.
+/// How long a stream waits for a page that is slow to arrive but not known to be lost. The page may spend half of this
+/// waiting for its turn on the link.
 pub(super) const PAGE_TRANSFER_MAX: Duration = Duration::from_secs(240);
 
 /// Registers the service.
@@ -49,7 +50,8 @@ pub(crate) fn serve(node: &Arc<Node>) {
     });
 }
 
-/// Sends pages no faster than the link takes them. Until then a page shares its memory with the cursor's changes.
+/// Sends pages no faster than the connection can carry them. Until it is sent, a page shares its memory with the
+/// cursor's changes.
 async fn reply(call: calls::Request, response: Response, caller_waits: bool) {
     let has_changes = matches!(&response, Response::Page(page) if !page.changes.is_empty());
     let wait_max = if caller_waits { PAGE_TRANSFER_MAX } else { call.remaining() } / 2;
@@ -90,7 +92,7 @@ async fn respond(shared: &GroupShared, request: Request, deadline: Time) -> Resu
     Ok(outcome.unwrap_or_else(Response::Refused))
 }
 
-/// The cursors and the fence.
+/// After a read barrier, returns the group's cursors and the fence position against which stale creations are refused.
 async fn list(shared: &GroupShared, deadline: Time) -> Result<(Vec<CursorInfo>, StreamPosition), RequestError> {
     shared.enqueue_read_index(deadline)?.await?;
     Ok(shared.cursors().map(|cursors| (cursors.list(), cursors.fence())).unwrap_or_default())

@@ -1,8 +1,9 @@
-//! Whether a survey is complete, and which hosts may hide what it lacks.
+//! Whether a survey is complete, and which of the hosts that did not answer may have groups that the survey has missed.
 //!
-//! The catalog lists the groups of the hosts that have registered with it, unless they start groups by hand. Those
-//! hosts hide exactly the listed groups that no other host has shown. For unregistered hosts only their number counts:
-//! enough silent hosts can hold a whole group.
+//! The catalog lists the groups of the hosts that have registered with it, unless they start groups by hand. If such a
+//! host does not answer, the survey misses exactly the listed groups that no other host has reported. For unregistered
+//! hosts, only the number of silent hosts matters: if there are enough of them, all replicas of a group could be on
+//! them.
 
 use super::Survey;
 use crate::catalog::GroupState;
@@ -118,13 +119,13 @@ impl Survey {
     fn hiding_among(&self, silent: &BTreeSet<HostId>, copies: Copies) -> BTreeSet<HostId> {
         let mut hiding = self.unlisted(silent);
         if !self.can_hold_group(&hiding, copies) {
-            // A host that has withdrawn is starting a group of any size.
+            // A host that has announced that it starts a group by hand may have that whole group, whatever its size.
             hiding.retain(|host| self.has_withdrawn(*host));
         }
         for record in self.unseen.iter().filter_map(|group| self.listing.expected(*group)) {
             let is_denied = record.hosts.iter().any(|host| self.ready(*host).is_some());
             match record.state {
-                // The record follows a move only after a few seconds.
+                // The catalog's record lags a few seconds behind a move, so the group may be on any silent host.
                 GroupState::Live if is_denied => hiding.extend(silent),
                 // A creation succeeds even if its outcome is not recorded.
                 GroupState::Live | GroupState::Creating if !is_denied => {

@@ -5,14 +5,15 @@ use longboat_engine::Problem;
 use longboat_raft::HostId;
 use longboat_transport::LinkFault;
 
-/// A difference names no group, so that groups with the same differences are reported together.
+/// One way in which a group differs from the policy. It contains no group ID, so that groups with the same differences
+/// are reported together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Difference {
     Unanswered(HostId),
     DeclaredLost(HostId),
     Retired(HostId),
     Lost(HostId),
-    /// The host's replica has fenced the quorum that serves.
+    /// The host's replica has fenced, and so ignores, the quorum that serves the group.
     Dissenting(HostId),
     /// The first host reports that its link to the second is broken.
     Cut(HostId, HostId),
@@ -25,7 +26,8 @@ pub(crate) enum Difference {
         has: usize,
         needs: usize,
     },
-    /// A recovery or a restore has cost the group voters, and no catalog says how many voters the group needs.
+    /// A recovery or a restore has reduced the group's number of voters, and no catalog says how many voters the group
+    /// needs.
     Reduced {
         has: usize,
     },
@@ -45,7 +47,7 @@ pub(crate) enum Difference {
     /// has a free host, except a host that does not take the group.
     Lopsided(Option<HostId>),
     Electing,
-    /// A restore or a recovery of an ancestor has ended the group.
+    /// A restore or a recovery of an ancestor has superseded the group.
     Displaced,
     /// The catalog expects the group, but has no record of its hosts.
     Unplaced,
@@ -88,7 +90,7 @@ impl Difference {
         matches!(self, Self::Creating | Self::Deleting | Self::Joining(_) | Self::Joint)
     }
 
-    /// The host, if it answers and has failed to run its member. The controller gives the member up after the repair
+    /// The host, if it answers and has failed to run its member. The controller replaces the member after the repair
     /// delay.
     pub(crate) fn failing_host(self) -> Option<HostId> {
         if let Self::Failed(host, _) | Self::Absent(host) = self { Some(host) } else { None }
@@ -299,7 +301,7 @@ impl Difference {
     }
 }
 
-/// What to do if a group has begun anew without `host`, which may have been behind the other members.
+/// What to do if a group has restarted from scratch without `host`, which may have been behind the other members.
 fn remedy_of_wrong_directories(host: HostId) -> String {
     format!(
         "stop all hosts that run on wrong directories, and then start them on their own, which may have writes that \

@@ -45,7 +45,7 @@ pub(super) async fn relayed(node: &Node, host: HostId, relays: &[HostId], scope:
     }
 }
 
-/// Asks until the host is ready, or the scope's grace is over.
+/// Asks until the host is ready, or the scope's `grace` period is over.
 pub(crate) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Result<Report, CallError> {
     if scope.down.contains(&host) {
         return Err(CallError::Unreachable);
@@ -62,7 +62,7 @@ pub(crate) async fn report_of(node: &Node, host: HostId, scope: &Scope) -> Resul
     }
 }
 
-/// Each page has the whole timeout.
+/// Fetches and joins all pages of a host's report. The scope's timeout applies to each page separately.
 async fn pages(node: &Node, host: HostId, relay: Option<HostId>, scope: &Scope) -> Result<Report, CallError> {
     let page = async |after| {
         let request =

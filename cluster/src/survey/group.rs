@@ -103,7 +103,7 @@ pub struct MemberView {
     pub problem: Option<Problem>,
 }
 
-/// A replica in its host's report.
+/// One replica, as its host has reported it in the survey.
 #[derive(Clone, Copy)]
 pub(crate) struct Sighting<'a> {
     pub(crate) host: HostId,
@@ -142,7 +142,8 @@ impl Sighting<'_> {
     }
 }
 
-/// The result of judging a group. It has no text, so it is cheap enough for every group.
+/// The result of comparing a group with the policy. It contains no formatted text, so it is cheap enough to compute for
+/// every group.
 pub(crate) struct Judged<'a> {
     pub(crate) group: GroupId,
     pub(crate) condition: Condition,
@@ -154,8 +155,8 @@ pub(crate) struct Judged<'a> {
     /// The replica with the newest membership, unless all are blank.
     pub(crate) newest: Option<Sighting<'a>>,
     leader: Option<Sighting<'a>>,
-    /// A voter that has a quorum, although the fences of the other replicas would leave no quorum. Only this voter's
-    /// fences count then.
+    /// A voter that agrees with a quorum, although no quorum would remain if every replica's fences were honoured. This
+    /// voter's view then decides which members count as fenced.
     arbiter: Option<Sighting<'a>>,
 }
 
@@ -184,7 +185,7 @@ impl<'a> Judged<'a> {
             }
             None => judged.judge_unseen(survey, expected),
         };
-        // A creation that is stuck can leave a group that serves.
+        // A group can already serve although the catalog still records it as being created.
         let has_begun = |record: &Expected| match sightings {
             [] => record.has_begun,
             _ => sightings.iter().any(|sighting| !sighting.row.applied.is_zero() || !sighting.runs()),
@@ -195,7 +196,7 @@ impl<'a> Judged<'a> {
             let unfinished = match record.state {
                 GroupState::Creating => Some(Difference::Creating),
                 GroupState::Deleting => Some(Difference::Deleting),
-                // The catalog's leader ends a split's record by itself.
+                // The catalog's leader resolves an unfinished split's record by itself.
                 GroupState::Splitting | GroupState::Reserved | GroupState::Live | GroupState::Deleted => None,
             };
             (judged.condition, judged.differences) = (Condition::Changing, Vec::from_iter(unfinished));
@@ -227,7 +228,7 @@ impl<'a> Judged<'a> {
         self.sightings.iter().filter(|sighting| !self.is_member(sighting) && !sighting.is_blank())
     }
 
-    /// Whether a replica of the newest epoch may be all that is left of writes that the members lack.
+    /// Whether a replica of the newest epoch may have the only copy of writes that the members lack.
     pub(super) fn may_need(&self, sighting: &Sighting<'_>) -> bool {
         let is_displaced = || self.membership().is_some_and(|members| sighting.is_displaced(members));
         Some(sighting.row.epoch()) == self.epoch()
@@ -235,7 +236,7 @@ impl<'a> Judged<'a> {
     }
 
     /// Whether a replica has applied a change that the newest membership lacks. Either that replica or the members have
-    /// begun the group anew.
+    /// restarted the group from an empty log.
     fn has_diverged(&self, Sighting { row, shape, .. }: &Sighting<'_>) -> bool {
         let has_changed = !row.change_id.is_zero() && !shape.is_catalog();
         has_changed
@@ -252,7 +253,7 @@ impl<'a> Judged<'a> {
     }
 
     /// Whether `leader` leads a quorum that needs no current member. Former members have such a quorum only if they
-    /// have begun the group anew.
+    /// have restarted the group from an empty log.
     fn leads_outsiders(&self, leader: &Sighting<'_>) -> bool {
         let follows = |s: &&Sighting<'_>| s.runs() && s.row.term == leader.row.term && self.has_removed(s);
         leader.leads()
@@ -289,8 +290,8 @@ impl<'a> Judged<'a> {
 
     /// Whether another member ignores `replica`.
     pub(super) fn is_fenced(&self, replica: ReplicaId) -> bool {
-        // The arbiter's followers count too. If two replicas have fenced each other, the replica with the lower ID
-        // stays.
+        // The fences of the arbiter's followers apply too. If two replicas have fenced each other, the replica with the
+        // lower ID does not count as fenced.
         let counts = |s: &Sighting<'_>| {
             let Some(arbiter) = &self.arbiter else { return true };
             let follows = !self.ignores(s, arbiter) && !self.ignores(arbiter, s);
@@ -312,8 +313,8 @@ impl<'a> Judged<'a> {
         self.arbiter.is_some_and(ignores) || self.is_outvoted(replica)
     }
 
-    /// Whether a quorum runs that may have begun the group anew without the member. The quorum may have fenced the
-    /// member too.
+    /// Whether a running quorum may have restarted the group from an empty log, without the member. The quorum may have
+    /// fenced the member too.
     pub(super) fn is_outvoted(&self, replica: ReplicaId) -> bool {
         let Some(members) = self.membership() else { return false };
         let runs = |id| self.members.iter().any(|m| m.replica == id && m.condition == MemberCondition::Running);
@@ -333,7 +334,8 @@ impl<'a> Judged<'a> {
             && self.membership().is_some_and(|members| recorded_store(members, other.row.replica).is_none())
     }
 
-    /// Hosts that have run on wrong directories at the same time have not fenced each other, and may be a quorum.
+    /// Finds a voter that agrees with a quorum although fences seem to leave none. Hosts that have run on wrong data
+    /// directories at the same time have not fenced each other, and may be a quorum.
     fn find_arbiter(&self, membership: &Membership) -> Option<Sighting<'a>> {
         let is = |id, condition| self.members.iter().any(|m| m.replica == id && m.condition == condition);
         let running = || self.held().filter(|s| s.runs() && membership.is_voter(s.row.replica));
@@ -398,7 +400,7 @@ impl<'a> Judged<'a> {
     fn member(&self, survey: &Survey, membership: &Membership, replica: ReplicaId) -> MemberView {
         let (host, store) = (membership.hosts[&replica].host, recorded_store(membership, replica));
         let row = self.sightings.iter().find(|s| s.row.replica == replica && self.is_member(s)).map(|s| s.row);
-        // A peer that has yet to meet a host's new store treats the members on that store as fenced.
+        // A peer that has not yet learned a host's new store ID treats the members on that store as fenced.
         let is_lost =
             |report: &Report| store.map_or_else(|| self.is_fenced(replica), |store| store != report.facts.store);
         let condition = match (survey.report(host), row) {
@@ -454,7 +456,7 @@ impl<'a> Judged<'a> {
         let mut found: Vec<_> = settled.filter_map(|member| self.outage(survey, member)).collect();
         let stopped = self.members.iter().filter(|member| member.condition == MemberCondition::Stopped);
         found.extend(stopped.filter(|m| self.is_outvoted(m.replica)).map(|m| Difference::Dissenting(m.host)));
-        // A quarantined replica is in the way of its repair.
+        // Report a quarantined replica too, because it prevents the repair of the lost member.
         let lost = self.members.iter().filter(|member| member.condition == MemberCondition::Lost);
         found.extend(lost.filter_map(|member| self.failure(member)).filter(|failure| failure.is_quarantine()));
         let condition = self.compare(survey, membership, expected, &mut found);
@@ -550,15 +552,16 @@ pub(crate) fn recorded_store(membership: &Membership, replica: ReplicaId) -> Opt
     Some(membership.hosts.get(&replica)?.store).filter(|store| !store.is_zero() && *store != STORE_NOT_KNOWN)
 }
 
-/// Whether a replica has fenced every quorum of the voters that it knows. Those voters may have begun the group anew.
+/// Whether a replica has fenced every quorum of the voters that it knows. Those voters may have restarted the group
+/// from an empty log.
 pub(crate) fn may_be_only_copy(own: ReplicaId, members: &Membership, fenced: &[ReplicaId]) -> bool {
     let is_unnamed = |id| members.hosts.get(id).is_some_and(|member| member.store.is_zero());
     let anew = members.voters.iter().filter(|id| fenced.contains(id) && is_unnamed(*id)).count();
     members.is_voter(own) && !members.is_witness(own) && anew > members.voters.len() / 2
 }
 
-/// Whether the `serving` members may have begun the group anew. They are compared with a voter of the same epoch, which
-/// knows `members`.
+/// Whether the `serving` members may have restarted the group from an empty log. They are compared with a voter of the
+/// same epoch, which knows `members`.
 ///
 /// Members that were repaired one by one have other IDs. `create_group` gives the same IDs again, and records other
 /// stores.

@@ -1,4 +1,5 @@
-//! The survey of one group, which placement takes. It is one call per host, however many groups there are.
+//! The survey of a single group, which placement operations use. It is one call per host, however many groups there
+//! are.
 //!
 //! The call goes to the placement service, whose reply adds what a host remembers of the group.
 
@@ -20,7 +21,8 @@ pub(crate) const PLACEMENT_VERSION: u8 = 1;
 /// The position of [`Inspect`] among that service's requests.
 const INSPECT_VARIANT: u8 = 1;
 
-/// Asks the placement service what a host has of a group, for a new replica of this type of state machine.
+/// Asks the placement service for a host's replica and records of a group, and whether the host would accept a new
+/// replica of this type of state machine.
 #[derive(Serialize)]
 pub(crate) struct Inspect {
     pub(crate) group: GroupId,
@@ -28,7 +30,7 @@ pub(crate) struct Inspect {
 }
 
 impl Inspect {
-    /// Asks only what the host has.
+    /// A request for the host's replica and records of the group, with no state machine type to check.
     pub(crate) fn of(group: GroupId) -> Self {
         Self { group, machine: None }
     }
@@ -47,13 +49,13 @@ impl crate::rpc::Call for Inspect {
     }
 }
 
-/// What a host has of one group.
+/// A host's replica of one group, and its records about that group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Inspection {
     pub(crate) store: StoreId,
     pub(crate) replica: Option<HostedReplica>,
-    /// The group's removed replicas on the host. The set includes zero if another group descends from this group, which
-    /// also uses up the ID.
+    /// The group's removed replicas on the host. The set includes replica ID zero if another group descends from this
+    /// group, since that also prevents the reuse of the group ID.
     pub(crate) tombstones: BTreeSet<ReplicaId>,
     pub(crate) deleted: Option<DeletedGroup>,
     /// A split is about to create a group with this ID.
@@ -108,7 +110,7 @@ impl Survey {
         self.judge_with(leader, |judged| judged.is_fenced(member))
     }
 
-    /// Judges the epoch of the group that has this leader.
+    /// Judges the group from only those replicas that have the leader's epoch and origin, or are blank.
     fn judge_with<T>(&self, leader: &HostedReplica, read: impl FnOnce(&Judged<'_>) -> T) -> T {
         let mut sightings = Vec::from_iter(self.sightings());
         sightings.retain(|it| it.is_blank() || Relation::of(it.row.history(), leader.history()) == Relation::Same);

@@ -29,7 +29,7 @@ pub(crate) struct Arrangement {
     pub(crate) missing: BTreeMap<GroupId, Vec<HostId>>,
     /// For each host that answers, a group with writes that only this host may have, perhaps in another directory.
     pub(crate) only_copies: BTreeMap<HostId, GroupId>,
-    /// The members without which a quorum may have begun their group anew.
+    /// The members that were left out when a quorum may have restarted their group from an empty log.
     pub(crate) outvoted: BTreeSet<(HostId, GroupId)>,
     /// The hosts that any running member's membership names, even if the membership is stale.
     pub(crate) named: BTreeSet<HostId>,
@@ -131,7 +131,8 @@ impl Survey {
                     }
                 }
             }
-            // Health reports a spread that may be lost, but nothing moves on a guess.
+            // Without all tombstones, it is uncertain whether the group has lost its spread over the zones. Health
+            // reports the group, but no replica is moved.
             if self.untraced.contains(&id) {
                 judged.differences.retain(|difference| !matches!(difference, Difference::Crowded { .. }));
             }
@@ -141,7 +142,7 @@ impl Survey {
         all
     }
 
-    /// `strays` are the hosts whose replica the catalog has disowned.
+    /// `strays` are the hosts whose replica no longer belongs to the cluster, according to the catalog.
     fn group_layout(&self, judged: &Judged<'_>, newest: Sighting<'_>, mut strays: Vec<HostId>) -> GroupLayout {
         let (membership, epoch) = (&newest.shape.members, newest.row.epoch());
         let member = |member: &MemberView| {
@@ -199,7 +200,7 @@ impl Survey {
         let is_loading = |it: &Sighting<'_>| it.host == host && !it.is_blank() && it.row.applied.is_zero();
         let is_cut = |cut: &Difference| matches!(*cut, Difference::Cut(a, b) if [a, b].contains(&host));
         let received_bytes = own.map_or(0, |(.., bytes)| *bytes);
-        // A leader saves only for a member that answers it, and whose disk works.
+        // A leader saves a snapshot only for a member that answers it, and whose disk works.
         let asks = condition == MemberCondition::Running
             && problem != Some(Problem::WorkerStalled)
             && self.ready(host).is_some_and(|report| !report.facts.health.is_unfit())
@@ -221,7 +222,8 @@ impl Survey {
         Joiner { replica, host, applied: applied.unwrap_or_default(), received_bytes, hindrance, source }
     }
 
-    /// Whether an absent member is of a group that was begun by hand, and its host is not known to have had it.
+    /// Whether an absent member belongs to a group that was started by hand, and may never have been started on its
+    /// host.
     fn awaits_start_by_hand(&self, group: GroupId, membership: &Membership, member: &MemberView) -> bool {
         member.condition == MemberCondition::Absent
             && membership.hosts[&member.replica].store.is_zero()
@@ -236,8 +238,8 @@ impl Survey {
             || self.tombstones.contains(&(group, member.replica))
     }
 
-    /// Whether an absent member, whose store a split could not name, is on a host that runs the same replica of an
-    /// ancestor.
+    /// Whether an absent member, for which a split could not record a store ID, is on a host that runs the same replica
+    /// of an ancestor.
     fn is_inherited(&self, judged: &Judged<'_>, newest: Sighting<'_>, member: &MemberView) -> bool {
         let MemberView { replica, host, condition, .. } = *member;
         let is_unnamed = condition == MemberCondition::Absent
@@ -286,7 +288,7 @@ impl Survey {
 }
 
 impl Wanted {
-    /// What the planner must change to end these differences.
+    /// What the planner must change to correct these differences from the policy.
     pub(crate) fn ending(differences: &[Difference]) -> Self {
         let voters = differences.iter().find_map(|difference| match difference {
             Difference::FewVoters { needs, .. } | Difference::Resize { needs, .. } => Some(*needs),
@@ -297,7 +299,7 @@ impl Wanted {
     }
 }
 
-/// Whether a replica is accounted for: it is a member, or its group is known to do without it.
+/// Whether a replica is accounted for: it is a member, or its group is known not to need it.
 fn is_accounted_for(judged: &Judged<'_>, sighting: &Sighting<'_>) -> bool {
     if judged.is_member(sighting) {
         return true;

@@ -41,7 +41,7 @@ enum Breach {
     Silence,
 }
 
-/// A breach, as the host `from` reports it.
+/// A broken link between two hosts and its cause, as the host `from` reports it.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BrokenLink {
     breach: Breach,

@@ -29,7 +29,7 @@ pub(super) struct Expected {
     pub(super) is_changing: bool,
     /// See [`GroupRecord::has_begun`].
     pub(super) has_begun: bool,
-    /// A restore or a recovery of an ancestor has ended the group.
+    /// A restore or a recovery of an ancestor has superseded the group.
     pub(super) is_displaced: bool,
     age: (GroupEpoch, Index),
     former_voters: Option<u8>,
@@ -64,7 +64,7 @@ impl Expected {
         !sighting.is_blank() && self.age < (sighting.row.epoch(), sighting.row.change_id)
     }
 
-    /// Whether one of these replicas is the recorded group, and neither blank nor left behind by a move or an epoch.
+    /// Whether one of these replicas is the recorded group, and neither blank nor outdated by a move or a later epoch.
     pub(super) fn is_among(&self, sightings: &[Sighting<'_>]) -> bool {
         let is_current = |Sighting { host, row, .. }: &Sighting<'_>| {
             (row.epoch(), row.change_id) >= self.age || (row.epoch() == self.age.0 && self.hosts.contains(host))

@@ -9,7 +9,8 @@
 //! - `links` finds the broken links between the hosts that answer.
 //! - `listing` is what the catalog says. `marks` and `service` store which hosts are leaving.
 //! - `group` and `wanted` list a group's [differences](Difference) from the policy. They make no calls.
-//! - `coverage` says what the silent hosts may hide, and `layout` derives the planner's input.
+//! - `coverage` says which groups the survey may have missed because hosts did not answer, and `layout` derives the
+//!   planner's input.
 //!
 //! Invariants:
 //! - A host that does not answer never makes a group look healthy, or look absent.
@@ -58,9 +59,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The groups that are handled before the poller gets its thread back.
+/// The number of groups to process before yielding, so that the poller can run its other work.
 const SLICE_GROUPS: usize = 2048;
-/// The most groups that are looked for again.
+/// The most groups that the hosts are asked about a second time, because the catalog lists them but no report has them.
 const RECHECKED_MAX: usize = 10_000;
 /// The most replicas that one host is asked about tombstones: about 2 MiB.
 const TOMBSTONES_MAX: usize = 50_000;
@@ -99,7 +100,7 @@ pub(crate) struct Scope {
 #[derive(Clone, Copy)]
 pub(crate) enum Consult {
     Always(Duration),
-    /// Only to learn what the silent hosts hide.
+    /// Only if some host does not answer, to learn which groups that host has.
     IfSilent(Duration),
     Never,
 }
@@ -131,7 +132,8 @@ pub(crate) struct Survey {
     pub(crate) mesh: Mesh,
     /// The hosts that were asked in vain, because they have no address.
     unaddressed: BTreeSet<HostId>,
-    /// The zone of each host that has not left, if it is known. Empty unless two zones stay.
+    /// The zone of each host that has not left, if it is known. Empty unless the hosts that are not leaving span at
+    /// least two zones.
     zones: BTreeMap<HostId, Option<String>>,
     /// The number of members in the smallest group that was found.
     smallest_group: Option<usize>,
@@ -158,7 +160,7 @@ impl Survey {
             local: rpc.id(),
             awaits_cluster: rpc.host().awaits_cluster(),
             catalog: None,
-            // First, so that the directory has the hosts that a seed has named.
+            // Read before `directory`, so that the directory includes the hosts that a seed has named.
             awaited_seeds: rpc.awaited_seeds(),
             directory: rpc.directory(),
             departures: Departures::known_to(rpc),

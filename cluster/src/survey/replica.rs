@@ -38,8 +38,8 @@ impl fmt::Display for StrayReason {
     }
 }
 
-/// Whether a recovery or a restore seems to have cost the group voters. This guess counts only while no catalog knows
-/// the group.
+/// Whether a recovery or a restore seems to have reduced the group's number of voters. This guess is used only while no
+/// catalog knows the group.
 pub(crate) fn seems_reduced(host: &HostShared, hosted: &HostedReplica) -> bool {
     let (members, voters) = (&hosted.membership, hosted.membership.voters.len());
     if voters == 0 || voters >= usize::from(RECOVERED_VOTERS) {
@@ -47,14 +47,14 @@ pub(crate) fn seems_reduced(host: &HostShared, hosted: &HostedReplica) -> bool {
     }
     // A recovery removes all members but one.
     let is_survivor = hosted.epoch > FIRST_EPOCH && voters <= members.removed.len();
-    // The catalog may have no intent of the split, and the parent may have regained its voters since.
+    // The catalog may have no record of the split, and the parent may have regained its voters since.
     let has_regrown = |parent: HostedReplica| parent.epoch > FIRST_EPOCH && parent.membership.voters.len() > voters;
     let split = host.group(hosted.group).and_then(|shared| shared.lineage().parent());
     let unchanged = split.filter(|split| members.change_id <= split.index);
     is_survivor || unchanged.is_some_and(|split| host.hosted_replica(split.parent).is_some_and(has_regrown))
 }
 
-/// The record that a replica reports.
+/// The catalog record that a replica reports for its group.
 pub(crate) fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
     let members = &hosted.membership;
     let split = host.group(hosted.group).and_then(|shared| shared.lineage().parent());

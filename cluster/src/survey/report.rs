@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// The most replicas on a page. Such a page stays below the size limit of a call.
 const PAGE_REPLICAS: usize = 120_000;
-/// The size of the shapes and ranges at which a page ends.
+/// A page ends once its memberships (`Shape`) and range descriptors reach this many bytes.
 const PAGE_BYTES: usize = 2 << 20;
 /// The bytes that each present or former member adds to a page. A range adds the same amount, plus its name and keys.
 const MEMBER_BYTES: usize = 20;
@@ -85,7 +85,7 @@ pub(crate) struct Report {
     pub(crate) shapes: Vec<Shape>,
     /// The rows of the host's replicas, sorted by group.
     pub(crate) rows: Vec<Row>,
-    /// The replicas that the catalog has disowned. They have no rows.
+    /// The replicas that no longer belong to the cluster, according to the catalog. They have no rows.
     pub(crate) strays: Vec<(GroupId, StrayReason)>,
     /// The traces, sorted by group. A report has either traces or rows.
     pub(crate) traces: Vec<(GroupId, Trace)>,
@@ -112,7 +112,7 @@ pub(crate) struct Facts {
     pub(crate) unexamined: u64,
 }
 
-/// What a host can take, and whom it knows.
+/// Which replicas a host can accept, and what it knows about its peers.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Setup {
     /// The host serves, and has restarted its replicas.
@@ -132,7 +132,7 @@ pub(crate) struct Setup {
     pub(crate) transfers: Option<Vec<(GroupId, HostId, u64)>>,
 }
 
-/// What many replicas have in common.
+/// The parts of a replica's report that many replicas have in common, which are sent once per page.
 #[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Shape {
     /// The membership, without its change ID. The membership is empty while the replica is joining.
@@ -159,10 +159,11 @@ pub(crate) struct Row {
     pub(crate) may_be_forked: bool,
     /// See [`seems_reduced`].
     pub(crate) seems_reduced: bool,
-    /// The replica has state, so it is a range only if `range` is set. This field and `range` need [`Detail::Ranges`].
+    /// The replica has loaded its state, so an unset `range` means that it is not a range. This field and `range` need
+    /// [`Detail::Ranges`].
     pub(crate) is_loaded: bool,
     pub(crate) range: Option<Box<Range>>,
-    /// The remaining fields need an examination.
+    /// This field and the following ones are set only if the request has the step workers examine the replicas.
     pub(crate) term: Term,
     pub(crate) lag: u64,
     /// Whether the replica's summary says that it is under-replicated. Also set if the replica votes and its state
@@ -175,7 +176,7 @@ pub(crate) struct Row {
     pub(crate) fault: Option<Fault>,
 }
 
-/// The keys of a replica. The keys are at least as new as the replica's applied index.
+/// The key span of a replica. The span is at least as new as the replica's applied index.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Range {
     pub(crate) descriptor: RangeDescriptor,
@@ -241,7 +242,7 @@ impl Row {
         self.history().epoch()
     }
 
-    /// Describes a replica without an examination.
+    /// Describes a replica without asking its step worker.
     pub(crate) fn of(hosted: HostedReplica) -> (Self, Shape) {
         let history = hosted.history().0;
         let HostedReplica { group, replica, state, machine, mut membership, leader, applied, fenced, .. } = hosted;

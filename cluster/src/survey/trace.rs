@@ -17,13 +17,13 @@ const PAGE_GROUPS: usize = 1024;
 /// A page also ends once its groups have this many children and prior splits.
 const PAGE_CHILDREN: usize = 65_536;
 
-/// What one host has of a group.
+/// One host's replica of a group, and its records about that group.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Trace {
     pub(crate) replica: Option<HostedReplica>,
     /// A host of release 0.1.4 has the replica from an unfinished offline restore. A survey ignores such a replica.
     pub(crate) is_unchecked: bool,
-    /// Keeps the position of a field of release 0.1.4.
+    /// A placeholder for a field of release 0.1.4, which keeps the encoding compatible.
     unused: bool,
     /// The replica runs and has caught up since its start, so that its splits and any descriptor are known.
     pub(crate) is_loaded: bool,
@@ -31,7 +31,8 @@ pub(crate) struct Trace {
     pub(crate) is_deferred: bool,
     /// The replica has had no leader since some host started, and so may have missed a later epoch.
     pub(crate) is_unled: bool,
-    /// The replica's group [merges](longboat_rsm::DiskMachine::MERGES). Only a survivor's trace says so.
+    /// The replica's group [merges](longboat_rsm::DiskMachine::MERGES). Set only in the traces that a recovery
+    /// requests.
     pub(crate) merges: bool,
     /// The replica's splits, if they are readable.
     pub(crate) links: Option<Links>,
@@ -41,7 +42,7 @@ pub(crate) struct Trace {
     pub(crate) last: Index,
     /// What the host remembers of a deleted epoch of the group.
     pub(crate) deleted: Option<DeletedLife>,
-    /// The latest order of a recovery.
+    /// The latest recovery decision about the group that the host has recorded.
     pub(crate) order: Option<EpochOrder>,
 }
 

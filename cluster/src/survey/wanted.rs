@@ -39,7 +39,8 @@ impl Judged<'_> {
         (has > needs && policy.is_some()).then_some(Difference::Resize { has, needs })
     }
 
-    /// The catalog grows to 1, 3 or 5 voters as hosts answer, and shrinks only as they leave, or to outlast a zone.
+    /// The catalog grows to 1, 3 or 5 voters as hosts answer, and shrinks only as they leave, or if fewer voters
+    /// survive the failure of a zone better.
     fn catalog_voters(&self, survey: &Survey) -> usize {
         let odd = |hosts: usize| match hosts {
             0..3 => 1,
@@ -49,7 +50,7 @@ impl Judged<'_> {
         let is_voter = |host| self.voter_hosts().any(|own| own == host);
         let counts =
             |host: &HostId| if is_voter(*host) { survey.ready(*host) } else { survey.accepting(*host) }.is_some();
-        // A front end keeps its vote while another voter is away.
+        // A host without factories normally gives up its catalog voter, but keeps it while another voter is down.
         let are_all_up = self.voter_hosts().all(|host| survey.ready(host).is_some());
         let stays = |host: &HostId| {
             survey.departures.stays(*host) && (!survey.is_front_end(*host) || (is_voter(*host) && !are_all_up))
@@ -106,8 +107,9 @@ impl Judged<'_> {
         near.flat_map(|(host, _)| members.removed.iter().map(|replica| (*host, *replica))).collect()
     }
 
-    /// Whether a voter may have been in an emptier zone. Nothing records its former zones, but a former member leaves a
-    /// tombstone, and a child is as spread as its parent. Without a catalog there is no policy to regain the zones.
+    /// Whether the group may once have had a voter in a zone that now has fewer of its voters. Nothing records the
+    /// group's former zones. But a former member leaves a tombstone on its host, and a split's child starts in the same
+    /// zones as its parent. Without a catalog there is no policy to regain the zones.
     fn has_lost_zone(&self, survey: &Survey, counts: &Counts<'_>) -> bool {
         let is_near = |host: &HostId| survey.zones.get(host).is_some_and(|zone| is_full(counts, zone));
         let was_near = |replica: &ReplicaId| {

@@ -32,8 +32,8 @@ impl Finding {
             let hosts = causes.iter().filter(is_it).filter_map(|cause| Some(format!("host {}", cause.host()?)));
             Vec::from_iter(hosts).join(" and ")
         };
-        // Emptied hosts answer, so a recovery refuses to have them named as lost. The recovery counts their former
-        // replicas as lost anyway.
+        // Hosts that have lost their data directory still answer, so a recovery would refuse them in `--lost`. The
+        // recovery counts their former replicas as lost anyway.
         let emptied = named(|cause| matches!(cause, Difference::Lost(_)));
         let lacking = named(|cause| matches!(cause, Difference::Absent(_)));
         // The usual remedies for absent or quarantined replicas delete data or need a leader.
@@ -56,7 +56,7 @@ impl Finding {
         let cause = if causes.is_empty() { "various causes".to_owned() } else { joined(&|c| c.cause(survey)) };
         let remedy = match kind {
             _ if causes.is_empty() => "run `longboat cluster groups --unhealthy`".to_owned(),
-            // No remedy gives up a host that responds.
+            // If a host responds but its link is broken, suggest fixing the link, never declaring the host lost.
             _ if !link_remedies.is_empty() => Vec::from_iter(link_remedies).join("; "),
             FindingKind::Missing if !may_return && !lacking.is_empty() => format!(
                 "check `data_dir` on {lacking}, and restart on the directory that has the group; if the data is lost for \

@@ -166,7 +166,7 @@ impl Finding {
         survey.awaits_cluster.then(|| Self::new(FindingKind::NoCluster, [survey.local], cause, remedy.to_owned()))
     }
 
-    /// A restore that has yet to reach some groups looks like their loss.
+    /// Changes the remedy to resuming the restore, because groups that are not restored yet look as if they were lost.
     pub(super) fn suggest_resuming(&mut self) {
         if self.kind == FindingKind::Missing || (self.kind == FindingKind::KeyOwnership && self.groups.is_empty()) {
             "`longboat cluster init --new --from` has not finished; check that all volumes are mounted, and wait for \
@@ -189,7 +189,7 @@ impl Finding {
         Self::new(FindingKind::HostSlow, [host], cause, remedy)
     }
 
-    /// Draining and failure have their own findings.
+    /// The finding for an unfit or degraded host, except a draining or failed host, which has its own finding.
     fn of_health(view: &HostView) -> Option<Self> {
         let (host, health) = (view.host, view.health.filter(|_| view.condition != HostCondition::Retired)?);
         let cause = health.cause().filter(|cause| !matches!(cause, HealthCause::Draining | HealthCause::Failed))?;

@@ -44,7 +44,7 @@ pub enum HostWarning {
     CursorExpiring(GroupId, String),
     /// This cursor has expired.
     CursorExpired(GroupId, String),
-    /// The host's store has taken the place of another store, as this file records.
+    /// The host came back on an empty or different data directory, as this file records.
     Rebuilt(String),
     /// This range has one partition of this size, far above the size at which ranges split.
     PartitionLarge(GroupId, u64),
@@ -57,7 +57,8 @@ pub enum HostWarning {
 /// A check of the files that an extension keeps. The check runs on a thread of its own, and may block.
 pub type FileCheck = Arc<dyn Fn() -> Option<HostWarning> + Send + Sync>;
 
-/// A directory in which a host has files open. A copy that takes its place misses their later writes.
+/// A directory in which a host has files open. If a copy replaces the directory, the host's later writes go to the
+/// original files and not to the copy.
 #[derive(Debug)]
 pub struct OpenDirectory {
     path: PathBuf,

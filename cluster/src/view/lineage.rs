@@ -1,4 +1,5 @@
-//! The findings about groups without descriptors that serve the same keys, which only their lineages show.
+//! The findings about two groups that serve the same keys. These groups have no range descriptors, so only their
+//! records of splits reveal the overlap.
 
 use super::finding::{Finding, FindingKind};
 use super::health::Health;
@@ -17,7 +18,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Overlap {
     group: GroupId,
-    /// The ancestor of `group` that has continued from before the split towards `group`.
+    /// The ancestor of `group` that was restored or recovered to its state before the split that led to `group`.
     ancestor: GroupId,
     /// Either `ancestor` itself, or a descendant from the ancestor's other history.
     other: GroupId,
@@ -41,7 +42,8 @@ pub(super) async fn overlaps(node: &Arc<Node>, survey: &Survey, timeout: Duratio
     if first.is_empty() {
         return Ok(first);
     }
-    // An ancestor may have been described before a split, and its child after it.
+    // Confirm with a second survey, because the first may have seen an ancestor before a split and its child after the
+    // split.
     let only = Selection::Groups(first.iter().flat_map(|overlap| [overlap.group, overlap.other]).collect());
     Ok(&first & &find(&Survey::take(node, &Scope { only, ..scope }).await?))
 }
