@@ -34,13 +34,14 @@ pub enum StartError {
          other hosts run; only if the cluster is new, run `longboat cluster init --new`"
     )]
     NotFounded,
-    /// The group has begun, but this host's replica began in a different data directory. The host may keep running.
+    /// The group already exists, but this host's replica was created in a different data directory. The host may keep
+    /// running.
     #[error(
         "group {0} has begun already, and this data directory lacks its replica; check that the volume is mounted; if \
          the data is lost, keep the host running, and replace the replica by a new one that starts with Join"
     )]
     SeatTaken(GroupId),
-    /// The group has begun with other initial members, or in another way.
+    /// The group was already created with other initial members, or from other initial state.
     #[error(
         "group {0} has begun with other members or from another snapshot; to add this host, start its replica with \
          Join and call add_voter"

@@ -70,8 +70,8 @@ pub enum HostEvent {
     /// The log store failed or one of the host's threads panicked, and the host has stopped serving.
     ///
     /// A host also reports this event at each start if it has missed a restore or a rebuild of the catalog, or was
-    /// declared lost. Exit the process, and follow the reason. After a disk error, restart once the disk works: no
-    /// acknowledged write is lost.
+    /// declared lost. Exit the process, and follow the instructions in the event's text. After a disk error, restart
+    /// once the disk works: no acknowledged write is lost.
     LogFailed(String),
     /// The free disk space is below the reserve. The host refuses proposals other than deletions, and moves its leaders
     /// to hosts with space. Take snapshots and compact logs, or add space.

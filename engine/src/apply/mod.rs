@@ -65,7 +65,7 @@ impl Round {
     }
 }
 
-/// A group's state machine, locked except while a job has it.
+/// The lock on a group's state machine, which is released while a pool job uses the state machine.
 type Locked<'a> = Option<MutexGuard<'a, Box<dyn DynMachine>>>;
 
 /// The result of running one apply item.
@@ -266,7 +266,7 @@ impl ApplyWorker {
             ApplyItem::Split(split) => {
                 let (task, run) = *split;
                 *guard = None;
-                // Without a runner the host has closed.
+                // There is no split runner once the host has closed.
                 let runner = self.host.splits.runner().filter(|_| failed.is_none());
                 rest = runner.is_some().then_some(ApplyItem::Run(run, None));
                 runner.map(|runner| runner.run(task)).is_some()
@@ -294,7 +294,7 @@ impl ApplyWorker {
                 self.stream(shared, locked, *ticket, failed);
                 false
             }
-            // Obsolete: recovering would roll the state machine back.
+            // Skip a snapshot that the state machine has already reached, because recovering would roll the state back.
             ApplyItem::Recover(meta) if self.is_behind(shared, &meta) => false,
             ApplyItem::Recover(meta) if shared.witness => {
                 // Only the log position needs recovering.
@@ -472,8 +472,8 @@ impl ApplyWorker {
             self.apply_failed(shared, &text, waiter, run);
             return None;
         }
-        // The batch size amortises a large fixed cost per call. The size stays below that cost, which may really be the
-        // cost of one command.
+        // The batch size amortises a large fixed cost per call. The time slice stays below that estimated fixed cost,
+        // because the estimate may really be the cost of one slow command.
         let size = &shared.machine.batch_size;
         let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS.max(size.fixed_nanos() / 4 * 3), size.entries_max());
         let resolved = (after.next().0 - run.first().0) as u32;
@@ -575,7 +575,7 @@ fn fail_waiter(waiter: Option<&Waiter>, count: u32, error: &RequestError) {
 ///
 /// Storage can be ahead of `applied` after a start until the log is replayed, or for longer if the log lost those
 /// entries. Labelling that state as `applied` would apply the entries in between twice or, after an import, confuse
-/// them with those of another history.
+/// them with another epoch's entries at the same indexes.
 fn prepare(
     shared: &GroupShared,
     machine: &mut dyn DynMachine,
@@ -640,7 +640,7 @@ impl Worker for ApplyWorker {
             self.replaced = true;
             return Work::idle();
         };
-        // Held until the queue knows that the task is done.
+        // Keeps the last task's replica alive until the queue has been told that the task is done.
         let mut before: Option<Arc<GroupShared>> = None;
         // Bounded, because the thread may also have sockets to poll and groups to step.
         while !round.is_over()

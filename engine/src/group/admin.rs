@@ -72,7 +72,7 @@ pub(crate) struct Timeout {
 }
 
 impl Timeout {
-    /// Whether the request still has another holder.
+    /// Whether anything other than this handle still refers to the request's result.
     pub(crate) fn is_open(&self) -> bool {
         Arc::strong_count(&self.results) > 1
     }

@@ -1,7 +1,8 @@
 //! The limit on an overloaded replica's unfinished requests. `step::admission` sets it, and clients check it.
 //!
-//! Between two updates, each request that the apply worker finishes makes room for another. Requests that fail earlier
-//! make room at the next update, so no error accumulates. Counters wrap.
+//! Between two updates, each request that the apply worker finishes makes room for another. A request that fails before
+//! it reaches the apply worker makes room only at the next update of the limit, which also keeps the count from
+//! drifting. Counters wrap.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};

@@ -1,8 +1,9 @@
 //! Reads with a staleness bound.
 //!
 //! A *barrier* is a read index request. Once a barrier has completed, the replica has applied every proposal that
-//! completed before the barrier began. So a read needs no other host while the last completed barrier began within its
-//! bound. Only bounded reads start barriers and collect them, so other requests pay nothing.
+//! completed before the barrier began. So a read needs no other host as long as the time since the last completed
+//! barrier began is below the read's staleness bound. Only bounded reads start barriers and poll their results, so
+//! other requests pay nothing.
 //!
 //! Invariant: a barrier's time is read before it is requested, on this host's clock, and is compared with no other
 //! clock.
@@ -69,8 +70,8 @@ impl GroupShared {
         }
     }
 
-    /// Returns the index of a barrier within the bound. Starts the next barrier after half of the bound, so that steady
-    /// reads never wait.
+    /// Returns the index of a barrier within the bound. Starts the next barrier once the last one is half as old as the
+    /// bound, so that a steady stream of reads never waits.
     fn barrier_within(&self, bound_nanos: u64, deadline: Time) -> Option<Index> {
         let now = self.host.clock.now();
         let mut cold = self.cold.lock();
@@ -80,7 +81,7 @@ impl GroupShared {
             return index;
         }
         barriers.open = Some((now, None));
-        // Enqueuing may fail other requests, and so run their wakers.
+        // Unlock first, because enqueuing may fail other requests, which runs their wakers.
         drop(cold);
         let pending = self.enqueue_read_index(deadline).ok();
         self.cold.lock().get_or_insert_default().barriers.open = pending.map(|pending| (now, Some(pending)));

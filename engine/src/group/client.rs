@@ -32,9 +32,9 @@ const READS_UNDER_WAY_MAX: u64 = 4096;
 /// The most queued admin requests per group.
 const ADMIN_WAITING_MAX: u32 = 1024;
 
-/// Slots of one completion.
+/// A completion, and the range of its result slots that belongs to one call.
 pub type Part<T> = (Arc<Completion<T>>, Range<u32>);
-/// The slots of one call, which may have filled more than one chunk.
+/// The result slots of one call, whose commands may be spread over several chunks.
 pub type Parts<T> = SmallVec<Part<T>, 1>;
 
 /// The queue's state before a batch, restored if one of its commands is refused.
@@ -207,7 +207,8 @@ impl GroupShared {
         self.host.budgets.disk().refuses_deletions().map_or(Ok(()), Err)
     }
 
-    /// Refuses commands and reads while the replica is overloaded or ending. Administrative requests are exempt.
+    /// Refuses commands and reads while the replica is overloaded, or a rollback is about to stop it. Administrative
+    /// requests are exempt.
     #[inline]
     pub(crate) fn admit(&self, requests: usize) -> Result<(), RequestError> {
         if self.is_ending.load(Ordering::Relaxed) {
@@ -259,7 +260,8 @@ impl GroupShared {
     pub(crate) fn check_capacity(&self, inbox: &Inbox, entries: usize) -> Result<(), RequestError> {
         self.check_queue_limits(inbox, entries)?;
         if self.host.budgets.memory().refuses_queueing(inbox.bytes, || self.leader().is_some()) {
-            // Applied entries may fill the budget, and only a round evicts them.
+            // Cached entries that are already applied may be filling the memory budget. Only a step worker's round
+            // evicts them, so wake the workers.
             self.host.mailboxes.wake_step_workers();
             return Err(RequestError::Busy);
         }
@@ -443,7 +445,8 @@ impl GroupShared {
             return Err(RequestError::TooMany { asked: count, limit });
         }
         self.admit(count)?;
-        // Unanswered reads count too, or they would pile up while the state machine is stalled or being saved.
+        // Dequeued but unanswered reads are limited too, or they would pile up while the state machine is stalled or
+        // being saved.
         let (done, taken) = (&self.published.reads_done, &self.published.reads_taken);
         let is_full = taken.load(Ordering::Relaxed).saturating_sub(done.load(Ordering::Relaxed)) > READS_UNDER_WAY_MAX;
         if is_full { Err(RequestError::Busy) } else { Ok(()) }
@@ -477,7 +480,8 @@ impl GroupShared {
         Ok((pending, SnapshotRequest::user(self, options, completion, deadline)))
     }
 
-    /// Puts the request in the pending slot, or else resolves it with the error.
+    /// Queues the snapshot request for the step worker. If another is already queued, fails the new request with
+    /// `Busy`.
     pub(super) fn submit_snapshot(&self, request: SnapshotRequest) -> Result<(), RequestError> {
         let mut slot = self.inbox.lock();
         let inbox = slot.get_or_insert_with(Box::default);

@@ -1,15 +1,16 @@
 //! Proposes control entries.
 //!
 //! Call `HostShared::require_level` before proposing a kind of entry that a new feature level introduces. Every host
-//! that then receives the entry has that level too, because it finalizes before it reads a frame from a finalized peer.
+//! that then receives the entry has that level too, because a host finalizes the sender's feature level before it reads
+//! the sender's frame.
 
 use crate::group::GroupShared;
 use longboat_raft::{ControlKind, Time};
 use longboat_rsm::{Pending, RequestError};
 
 impl GroupShared {
-    /// Proposes a control entry. A follower forwards it like a command. Its handler on the apply worker resolves the
-    /// result, and must know `T`.
+    /// Proposes a control entry. A follower forwards it like a command. The entry's handler on the apply worker
+    /// resolves the result, and must use the same result type `T`.
     ///
     /// # Errors
     /// As [`GroupShared::enqueue`].

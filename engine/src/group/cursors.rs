@@ -19,8 +19,8 @@ pub(super) struct Tables {
     descriptor: Option<Arc<RangeDescriptor>>,
 }
 
-/// The parts of the published descriptor that each command needs, readable without locking the tables. The stamp
-/// changes only under that lock.
+/// The parts of the published descriptor that each command needs, readable without locking the tables. The stamp is
+/// changed only while the tables are locked.
 pub(super) struct DescriptorStamp(AtomicU64);
 
 impl DescriptorStamp {
@@ -65,7 +65,7 @@ impl GroupShared {
         self.cold.lock().as_ref()?.tables.cursors.clone()
     }
 
-    /// The group's parent, children and lease setting, at or past the applied index. A witness knows neither.
+    /// The group's parent, children and lease setting, at or past the applied index. A witness knows none of these.
     pub fn lineage(&self) -> Lineage {
         self.cold.lock().as_ref().map(|cold| cold.tables.lineage.clone()).unwrap_or_default()
     }
@@ -95,7 +95,7 @@ impl GroupShared {
         if tables.is_some() || cold.is_some() {
             let before = std::mem::replace(&mut cold.get_or_insert_default().tables, tables.unwrap_or_default());
             drop(cold);
-            // Outside the lock, because it may free a large backlog.
+            // Drop the old tables outside the lock, because doing so may free a large backlog.
             drop(before);
         }
     }

@@ -1,8 +1,8 @@
 //! The deadlines of a chunk's requests.
 //!
 //! A client that can repeat a request elsewhere gives it a short deadline, and the rest of its time as an *extension*.
-//! The request uses the extension only while the replica is working on it. So a stalled replica is left early, and slow
-//! work is not repeated.
+//! The request uses the extension only while the replica is working on it. So the client soon gives up on a stalled
+//! replica, but does not repeat a request that is merely slow.
 
 use crate::state::metrics::RequestTimes;
 use crate::util::NEVER;

@@ -14,8 +14,8 @@ impl GroupShared {
     /// Like [`GroupShared::enqueue`], or with `call` like [`GroupShared::enqueue_in_session`]. Each payload must decode
     /// as an `S::Command`.
     ///
-    /// The commands of a session get consecutive numbers. They form one run, so that the log never has a command
-    /// without those before it, and a retry cannot change their order.
+    /// The commands of a session get consecutive numbers. They are appended as one run, so that the log never contains
+    /// one of these commands without the earlier ones, and a retry cannot change their order.
     pub fn enqueue_encoded<S: Machine>(
         &self,
         mut call: Option<SessionCall>,

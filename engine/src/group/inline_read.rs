@@ -1,7 +1,8 @@
 //! Linearizable reads on the caller's thread, under the lease that the step worker publishes.
 //!
 //! Invariant: the worker publishes a commit index, and the end of a lease, before it uses the core's output. So no
-//! client knows of a commit beyond the published index, and no successor is released from a published lease.
+//! client knows of a commit beyond the published index, and a leader withdraws its published lease before it lets a
+//! successor take over.
 
 use crate::group::GroupShared;
 use crate::state::metrics::{Operation, RequestTimes};

@@ -91,7 +91,8 @@ pub enum LogHold {
     },
     /// Automatic compaction is disabled: the log is compacted only on request.
     NotAutomatic,
-    /// A follower of a range is absent or behind, and the entries that it lacks are smaller than the range.
+    /// A follower of a range is absent or behind, and sending it the missing entries takes fewer bytes than sending a
+    /// snapshot of the range.
     Follower {
         /// The last entry that the follower is known to have.
         index: Index,

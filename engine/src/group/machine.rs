@@ -1,7 +1,7 @@
 //! The handle through which threads share a replica's state machine, and the isolation of its failures.
 //!
-//! Invariant: every read names the index that it needs, and is answered only by a state machine that has reached it. No
-//! path leads to a lookup without that check, so a mistake elsewhere can fail a read, but cannot make it stale.
+//! Invariant: every read names the index that it needs, and is answered only by a state machine that has reached it.
+//! Every lookup first checks the applied index, so a bug elsewhere can fail a read, but cannot make it stale.
 
 use crate::events::ReplicaEvent;
 use crate::group::machine_close::MachineUse;
@@ -24,8 +24,8 @@ const PREFETCH_BYTES_MAX: usize = 1024;
 pub struct MachineHandle {
     /// Locked once per batch by the apply worker, and by stale reads if there are no `lookups`.
     machine: SharedMachine,
-    /// Answers reads without the lock, for the kinds of state machine that can. The state machine owns this object, so
-    /// that a replica's handle keeps no view alive.
+    /// Answers reads without the lock, for the kinds of state machine that can. The reference is weak and the state
+    /// machine owns the object, so that a replica's handle does not keep a view of the state alive.
     lookups: Option<Weak<dyn Lookups>>,
     /// Where the state machine was allocated, for prefetching without its lock.
     address: usize,
@@ -110,8 +110,9 @@ impl GroupShared {
         self.lookup_at(machine, Index::ZERO, reads);
     }
 
-    /// Answers reads that need the index `needed`: without the lock if the kind allows, else with `machine`, else under
-    /// the lock. A panic fails only the reads.
+    /// Answers reads that require the log to be applied through `needed`. Uses no lock if the state machine supports
+    /// concurrent lookups. Otherwise uses the already locked `machine`, or locks the state machine. A panic fails only
+    /// the reads.
     pub fn lookup_at(&self, machine: Option<&dyn DynMachine>, needed: Index, reads: Box<dyn AnyReads>) {
         self.published.count_reads(reads.len() as u64);
         let answer = |lookups: Option<Arc<dyn Lookups>>, reads: Box<dyn AnyReads>| match lookups {
@@ -138,8 +139,8 @@ impl GroupShared {
         });
     }
 
-    /// Answers reads until `slice` ends, with the locked `machine` or else concurrently. Returns the batch if any are
-    /// left.
+    /// Answers reads until `slice` ends, with the locked `machine` or else concurrently. Returns the batch if some of
+    /// its reads are still unanswered.
     pub(crate) fn lookup_slice(
         &self,
         machine: Option<&dyn DynMachine>,
@@ -168,7 +169,8 @@ impl GroupShared {
         mut reads: Box<dyn AnyReads>,
         lookup: impl FnOnce(Box<dyn AnyReads>) -> T,
     ) -> Option<T> {
-        // A view is published before its index, so the view that `lookup` finds is at least as new.
+        // A view of the state is published before its applied index, so the view that `lookup` finds is at least as new
+        // as the index read here.
         let applied = self.published.applied();
         if applied < needed {
             reads.fail(&RequestError::NotApplied { asked: needed, applied });

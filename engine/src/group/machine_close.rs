@@ -1,8 +1,8 @@
 //! Closes a stopped replica's state machine, exactly once and after its last use.
 //!
 //! Most calls hold the state machine's lock, and are refused once the replica is closed. Pool jobs and lookups on a
-//! view do not, so they are counted. A close that is requested while the count is above zero is left to the last
-//! counted use, so that no worker waits.
+//! view do not hold that lock, so a counter tracks how many are running. If a close is requested while some are
+//! running, the last to finish performs the close, so that no worker waits.
 
 use crate::events::ReplicaEvent;
 use crate::group::GroupShared;

@@ -47,7 +47,7 @@ use std::any::TypeId;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-/// Why a group is ready.
+/// Bit flags that say why a group needs its step worker.
 pub mod reason {
     /// The client queue has requests.
     pub const QUEUE: u32 = 1;
@@ -57,9 +57,9 @@ pub mod reason {
     pub const REWRITE: u32 = 4;
     /// The state machine failed: the replica must stop.
     pub const MACHINE_FAILED: u32 = 8;
-    /// A hold that postponed a compaction was released.
+    /// Something that kept log entries from being compacted no longer needs them.
     pub const COMPACT: u32 = 16;
-    /// A send permit is free, and the group is next in the queue.
+    /// A permit to send a snapshot is free, and the group is next in the queue for one.
     pub const MAY_SEND: u32 = 32;
     /// A consistency check was applied.
     pub const CHECKED: u32 = 64;
@@ -180,7 +180,7 @@ impl GroupShared {
         History(self.history.load(Ordering::Acquire))
     }
 
-    /// Called by the worker when a joining replica learns its group's history.
+    /// Called by the step worker when a joining replica learns its group's epoch and fingerprint.
     pub(crate) fn set_history(&self, history: History) {
         self.history.store(history.0, Ordering::Release);
     }
@@ -248,7 +248,8 @@ impl GroupShared {
         }
     }
 
-    /// Sets whether a layer that knows the group's load chooses its leader. Balancing by count then moves other groups.
+    /// Sets whether a layer that knows the group's load chooses its leader. If so, balancing the number of leaders per
+    /// host moves the leaders of other groups instead.
     pub fn set_placed_by_load(&self, is_placed: bool) {
         self.is_placed_by_load.store(is_placed, Ordering::Relaxed);
     }
@@ -297,7 +298,7 @@ impl GroupShared {
         self.inbox.lock().as_deref().into_iter().for_each(prefetch);
     }
 
-    /// Takes the reasons. The queues must be drained after this, not before.
+    /// Returns and clears the flags that say why the group is ready. The queues must be drained after this, not before.
     pub fn take_reasons(&self) -> u32 {
         self.flags.take()
     }
@@ -330,7 +331,7 @@ impl GroupShared {
     /// Registers the stop flag of a new recovery.
     pub(crate) fn new_recovery(&self) -> Arc<AtomicBool> {
         let stop = new_stop(&mut self.cold.lock().get_or_insert_default().recoveries);
-        // Registered before this check, so that a later close finds the flag.
+        // The flag is registered before this check, so a concurrent close either finds the flag or is seen here.
         if self.is_closed() {
             stop.store(true, Ordering::SeqCst);
         }
@@ -408,7 +409,8 @@ impl GroupShared {
     /// because the apply worker completes requests without waking the step worker.
     pub fn poll_drained(&self) -> bool {
         let queued = self.has_queued() || self.admin_waiting.load(Ordering::SeqCst) > 0;
-        // Read last: workers count a request as in flight before they dequeue it.
+        // Read this after the queues. Workers count a request as in flight before they dequeue it, so this order misses
+        // no request.
         let in_flight = self.published.has_requests();
         if in_flight {
             self.ready(reason::APPLIED);

@@ -1,11 +1,14 @@
-//! A pin lets a backup export a replica's state as of one index, while the replica goes on.
+//! A pin lets a backup export a replica's state as of one index, while the replica keeps running.
 //!
 //! A new pin only *watches*: the step worker tells the pin before it hands the next command or split to apply. A pin
-//! that is *kept* captures the state before that change. The capture is a view, or else the paused state machine.
+//! that is *kept* captures the state before that change. The capture is a view of the state or, for a state machine
+//! without views, the state machine itself, which is paused.
 //!
 //! Invariants:
-//! - An export holds the state at the pin's index. The export's own index is later only by entries that change nothing.
-//! - A view holds no permit, thread or file. An install or a stop drops the view before it touches the state machine.
+//! - An export holds the state at the pin's index. The export may report a later index, but only if the entries in
+//!   between do not change the state.
+//! - A view holds no permit, thread or file. Installing a snapshot or stopping the replica drops the view before
+//!   touching the state machine.
 //! - A paused state machine continues once its pin is exported, released or dropped.
 
 use crate::group::GroupShared;
@@ -72,7 +75,7 @@ impl StatePin {
         self.index
     }
 
-    /// The history to which the index belongs.
+    /// The group's epoch and fingerprint when the state was pinned.
     pub fn history(&self) -> History {
         self.history
     }
@@ -82,7 +85,7 @@ impl StatePin {
         std::ptr::eq(self.replica.as_ptr(), replica)
     }
 
-    /// Whether the replica has yet to apply a command or a split after the index, and the pin can still be exported.
+    /// Whether no command or split has been applied after the pin's index, and the pin can still be exported.
     pub fn is_current(&self) -> bool {
         let state = self.state.lock();
         state.is_unchanged && !matches!(state.stage, Stage::Exported | Stage::Lost(_))
@@ -93,11 +96,12 @@ impl StatePin {
         matches!(self.state.lock().stage, Stage::Captured(_))
     }
 
-    /// Makes the pin outlast later changes. Returns `false` if the state is lost already.
+    /// Makes the pin preserve its state even if the replica applies further commands. Returns `false` if the state is
+    /// lost already.
     ///
-    /// A view is taken at once, so that the views of a shared store keep the same old data. A state machine without
-    /// views is paused before its next change. The apply worker then calls `on_pause`, and the owner must export the
-    /// pin soon.
+    /// A view is taken at once, so that the views of replicas that share a store all retain the same old data. A state
+    /// machine without views is paused before its next change. The apply worker then calls `on_pause`, and the owner
+    /// must export the pin soon.
     pub fn keep(self: &Arc<Self>, on_pause: impl FnOnce() + Send + 'static) -> bool {
         let mut state = self.state.lock();
         match state.stage {
@@ -128,7 +132,8 @@ impl StatePin {
                 let Stage::Captured(capture) = std::mem::replace(&mut state.stage, Stage::Exported) else {
                     unreachable!("the stage was just matched");
                 };
-                // Under the lock, so that a revocation finds the view either here or in the apply queue.
+                // Start the export under the lock, so that a concurrent `revoke` finds the view either in this pin or
+                // in the apply queue.
                 (capture.export)(capture.prepared, order);
             }
             Stage::Capturing => state.order = Some(order),
@@ -147,7 +152,8 @@ impl StatePin {
         self.revoke("the backup has released the pin");
     }
 
-    /// Releases the pin if its view may keep old data on a disk that has only `free_bytes` left, and needs more.
+    /// Releases the pin if `free_bytes` of disk space is below the pin's minimum, because its view may keep old data
+    /// from being deleted.
     pub fn yield_space(&self, free_bytes: u64) {
         if free_bytes < self.state.lock().floor_bytes {
             self.revoke("the host's disk is short of space");

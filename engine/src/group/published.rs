@@ -28,7 +28,8 @@ pub struct Published {
     pub(crate) snapshot_file: AtomicU64,
     /// The size of the newest snapshot, in KiB.
     snapshot_kib: AtomicU32,
-    /// Dequeued but unresolved requests, as of the last ready handling.
+    /// The number of dequeued but unresolved requests, as of the last time that the step worker handled the core's
+    /// output.
     pub(crate) under_way: AtomicU64,
     /// The replica cannot continue without a leader's snapshot.
     pub(crate) needs_snapshot: AtomicBool,
@@ -38,7 +39,7 @@ pub struct Published {
     pub(crate) awaits_last_results: AtomicBool,
     /// The first index from which a follower catches up more cheaply from the log than from a snapshot, or zero.
     cheap_log_first: AtomicU64,
-    /// The read chunks dequeued by the step worker, as of the last ready handling.
+    /// The number of read chunks that the step worker had dequeued when it last handled the core's output.
     pub(crate) reads_taken: AtomicU64,
     /// The read chunks answered by the apply worker.
     pub(crate) reads_done: AtomicU64,
@@ -83,7 +84,8 @@ impl Published {
     /// Called only by the step worker. Returns whether the leader was not known before.
     pub(crate) fn set_leader(&self, term: Term, leader: Option<ReplicaId>) -> bool {
         if self.term.load(Ordering::Relaxed) != term.0 {
-            // A reader that sees the same term before and after reading the leader has that term's leader.
+            // The leader is cleared before the term changes, so a reader that sees the same term before and after
+            // reading the leader never gets another term's leader.
             self.leader.store(0, Ordering::Release);
             self.term.store(term.0, Ordering::Release);
         }
@@ -95,7 +97,8 @@ impl Published {
         is_news
     }
 
-    /// An index that covers every write that completed before `now`, if a lease proves one.
+    /// A read index at or after every write that completed before `now`, or `None` if the replica has no valid leader
+    /// lease.
     pub(super) fn lease_read_index(&self, now: Time) -> Option<Index> {
         (now.0 < self.lease_end.load(Ordering::Acquire)).then(|| self.commit())
     }
@@ -164,7 +167,7 @@ impl Published {
         self.catch_up_target().is_some_and(|target| self.applied() >= target)
     }
 
-    /// Whether a dequeued request was unresolved at the last ready handling.
+    /// Whether a dequeued request was unresolved when the step worker last handled the core's output.
     pub fn has_requests(&self) -> bool {
         self.under_way.load(Ordering::SeqCst) > 0
     }

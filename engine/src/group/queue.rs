@@ -50,13 +50,13 @@ impl Chunk {
         }
     }
 
-    /// Charges the host for a chunk that a client has added to.
+    /// Charges the host's memory budget for the growth of a chunk to which a client has added commands.
     #[inline]
     pub(crate) fn charge_growth(&mut self, memory: &LogMemory) {
         self.charge.raise(memory, self.builder.encoded_len(), UNCHARGED_BYTES_MAX);
     }
 
-    /// Charges the host for all of a chunk that has to wait.
+    /// Charges the host's memory budget for the full size of a chunk that has to wait.
     pub(crate) fn charge_waiting(&mut self, memory: &LogMemory) {
         self.charge.raise(memory, self.builder.encoded_len(), 0);
     }
@@ -80,7 +80,8 @@ impl Chunk {
 
     /// Resolves every entry with an error.
     pub fn fail(&self, error: &RequestError) {
-        // `Removed` means that a proposal may be in the log, but no entry of a chunk is in the log.
+        // `Removed` would tell the client that its proposal may be in the log. A chunk's entries have not been
+        // appended, so report `Dropped` instead.
         let error = if *error == RequestError::Removed { &RequestError::Dropped } else { error };
         self.completion.fail(0, self.builder.count() as u32, error);
     }
@@ -133,9 +134,9 @@ impl Extras {
 /// The queued requests of one group.
 #[derive(Debug, Default)]
 pub struct Inbox {
-    /// Chunks, the last one open.
+    /// The chunks of proposals. New proposals are added to the last chunk.
     pub chunks: SmallVec<Chunk, 1>,
-    /// The open chunk of reads.
+    /// The chunk to which new reads are added.
     pub reads: Option<ReadChunk>,
     /// A snapshot request that waits for the group's worker.
     pub snapshot: Option<SnapshotRequest>,

@@ -13,7 +13,8 @@ use std::time::Duration;
 const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 impl GroupShared {
-    /// Passes the read barrier, and returns its read index.
+    /// Waits until this replica has applied every write that was acknowledged before the call, and returns the read
+    /// index.
     ///
     /// # Errors
     /// Fails at the deadline, or if the replica stops.
@@ -48,7 +49,7 @@ impl GroupShared {
                 Ok(index) => request.barrier = index,
                 Err(error) => return request.refuse(&shared, error),
             }
-            // The request is resolved if this fails.
+            // The error can be ignored, because `submit_snapshot` has already reported it to the client.
             drop(shared.submit_snapshot(request));
         });
         Ok(pending)

@@ -1,7 +1,7 @@
 //! The handle of an *unseated* replica: a new replica that was started before the catalog has given it its seat.
 //!
-//! Invariant: such a replica stores nothing, receives no message and does not campaign. Its requests wait as they do
-//! for a leader. `step/seat.rs` ends that state.
+//! Invariant: such a replica stores nothing, receives no message and does not campaign. Its requests wait, just as they
+//! do in a group without a leader. `step/seat.rs` ends that state.
 
 use crate::group::GroupShared;
 use crate::mailbox::Command;
@@ -19,7 +19,8 @@ impl GroupShared {
         self.is_unseated.store(is_unseated, Ordering::SeqCst);
     }
 
-    /// Begins an unseated replica. If it starts from a snapshot, `snapshot` must be durable by now.
+    /// Gives an unseated replica its seat, so that it starts to take part in its group. If it starts from a snapshot,
+    /// `snapshot` must be durable by now.
     pub fn seat(self: &Arc<Self>, snapshot: Option<SnapshotRecord>) {
         self.command(Command::Seat(Arc::clone(self), snapshot.map(Box::new)));
     }

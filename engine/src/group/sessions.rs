@@ -1,6 +1,7 @@
 //! Enqueues session commands and calls to a group's session table.
 //!
-//! Invariant: a table call is alone in a closed chunk, because its result type differs from that of commands.
+//! Invariant: a call to the session table gets a chunk of its own, which accepts no further entries, because the call's
+//! result type differs from that of commands.
 
 use crate::group::GroupShared;
 use crate::group::client::{CommandBody, Part, Parts};

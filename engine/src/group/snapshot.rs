@@ -29,7 +29,8 @@ pub struct SnapshotOptions {
     /// Exports what this replica has applied, without a quorum and without waiting for a split to end. The export may
     /// then lack acknowledged writes. During a split it lacks the child's part, so export the child too.
     pub allow_stale: bool,
-    /// The request is an operator's or a backup's, and not the application's own.
+    /// The snapshot must fail if the state machine's `save` may be a stub. Set for the requests of operators and
+    /// backups, and not for the application's own.
     #[doc(hidden)]
     pub needs_state: bool,
 }
@@ -193,7 +194,7 @@ impl SnapshotRequest {
         Some(Timeout { results, deadline: self.deadline, stage: Stage::Apply })
     }
 
-    /// Moves the client and the permit to a new request, which outlives this one.
+    /// Moves the client's result handle and the save permit to a new request, which outlives this one.
     pub(crate) fn hand_over(&mut self) -> Self {
         let mut request = Self::new(self.results.take(), self.deadline, self.options.clone(), Arc::clone(&self.stop));
         request.permit = self.permit.take();
@@ -230,7 +231,8 @@ pub struct SaveTask {
     pub meta: SnapshotMeta,
     /// The previous request's index, restored if this one fails.
     pub previous: Index,
-    /// The earliest index that may be saved instead, if that spares the state machine a sync.
+    /// The lowest index at which the snapshot may be taken instead, if an earlier index lets the state machine avoid a
+    /// sync.
     pub earliest: Index,
     /// Whether the save must fail if the state machine's `save` may be a stub.
     pub needs_state: bool,

@@ -30,7 +30,8 @@ impl Failure {
 }
 
 impl GroupShared {
-    /// The status as far as it is published, without the step worker's knowledge of the other members.
+    /// The status according to the published fields alone. It lacks what only the step worker knows about the other
+    /// members.
     pub(crate) fn published_status(&self) -> ReplicaStatus {
         let (published, refusal) = (&self.published, self.refusal());
         let leader = self.leader().map(|(_, leader)| leader).filter(|_| refusal.is_none());
@@ -82,7 +83,7 @@ impl ReplicaStatus {
         Self { summary, first_index: start.next(), last_index, snapshot_index, followers, diagnoses }
     }
 
-    /// The status of a replica that is only stored.
+    /// The status of a replica that is stored on this host but is not running.
     pub(crate) fn stored(state: &GroupState) -> Self {
         let snapshot = state.snapshot.as_ref().map_or(Index::ZERO, |record| record.meta.pos.index);
         let summary = GroupSummary {

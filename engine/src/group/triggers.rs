@@ -1,7 +1,8 @@
 //! The applied indexes at which an apply worker notifies a replica, and when a snapshot is due.
 //!
-//! A group without `snapshot_entries` takes *default snapshots*: one is due when the log that was applied since the
-//! last snapshot outweighs both that snapshot and the replica's share of the host's limit.
+//! A group without `snapshot_entries` takes *default snapshots*. One is due when the *weight* of the entries applied
+//! since the last snapshot (their size, plus a fixed cost each) reaches both that snapshot's size and the replica's
+//! share of the host's `unsaved_log_bytes_max`.
 
 use crate::group::{GroupShared, reason};
 use crate::state::state_proofs::{asks_for_snapshots, has_command};
@@ -11,11 +12,14 @@ use longboat_rsm::snapshot::StateProof;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The weight of an entry beyond its size. Replaying an entry takes about as long as saving this many bytes.
+/// The fixed cost that is added to each entry's size when deciding whether a default snapshot is due. Replaying an
+/// entry takes about as long as saving this many bytes.
 pub(crate) const ENTRY_WEIGHT_BYTES: u64 = 128;
-/// The host's limit is divided among at least this many replicas, which bounds the log that a restart replays.
+/// The host's limit on unsaved log bytes is divided into at least this many shares, which bounds the log that a
+/// restarted replica replays.
 const SHARES_MIN: u64 = 64;
-/// The host's limit is divided among at most this many replicas, so that each snapshot is worth its syncs.
+/// The host's limit on unsaved log bytes is divided into at most this many shares, so that snapshots are never too
+/// frequent to be worth their syncs.
 const SHARES_MAX: u64 = 4096;
 const NEVER: u64 = u64::MAX;
 
@@ -23,10 +27,10 @@ pub(super) struct Triggers {
     /// Applied entries between periodic snapshots; 0 for default snapshots.
     snapshot_entries: u64,
     snapshot_at: AtomicU64,
-    /// The weight of the entries that were applied since the last snapshot was due.
+    /// The size of the entries that were applied since the last snapshot was due, plus `ENTRY_WEIGHT_BYTES` for each.
     unsaved_bytes: AtomicU64,
-    /// The state machine has applied a command or has recovered some state. Commands count only while `save` may be a
-    /// stub.
+    /// The state machine has applied a command or has recovered some state. Applied commands are tracked only while the
+    /// state machine's `save` may be a stub.
     may_have_state: AtomicBool,
     proof: OnceLock<StateProof>,
     notify_at: AtomicU64,
@@ -51,7 +55,7 @@ impl GroupShared {
         self.triggers.snapshot_entries
     }
 
-    /// Counts the entries until the next periodic snapshot from `index`.
+    /// Makes the next periodic snapshot due `snapshot_entries` entries after `index`.
     pub(crate) fn schedule_snapshot(&self, index: Index) {
         let entries = Some(self.triggers.snapshot_entries).filter(|entries| *entries > 0);
         self.triggers.snapshot_at.store(entries.map_or(NEVER, |it| index.0.saturating_add(it)), Ordering::Relaxed);
@@ -63,13 +67,14 @@ impl GroupShared {
         self.triggers.unsaved_bytes.store(0, Ordering::Relaxed);
     }
 
-    /// The weight of log at which a default snapshot is due.
+    /// The weighted size of the unsaved log entries at which a default snapshot is due.
     pub(crate) fn unsaved_bytes_max(&self) -> u64 {
         let shares = (self.host.registry.running_count() as u64).clamp(SHARES_MIN, SHARES_MAX);
         (self.host.config.unsaved_log_bytes_max / shares).max(self.published.snapshot_bytes())
     }
 
-    /// The proof that a snapshot must give if the application has not asked for it.
+    /// Returns the outstanding proof that the state machine's `save` is not a stub. It is needed only if the state
+    /// machine may have state and the application has not asked for snapshots.
     pub(crate) fn lacking_proof(&self, machine: &dyn DynMachine) -> Option<StateProof> {
         let may_have_state = self.triggers.may_have_state.load(Ordering::Relaxed)
             || machine.storage().is_some_and(|storage| !storage.last_command.is_zero())
@@ -79,7 +84,7 @@ impl GroupShared {
         is_in_doubt.then(proof).filter(|proof| !proof.is_given()).cloned()
     }
 
-    /// Notes that the state machine may no longer be as it was built.
+    /// Records that the state machine may no longer be in its initial state.
     pub(crate) fn note_state(&self) {
         self.triggers.may_have_state.store(true, Ordering::Relaxed);
     }
@@ -101,21 +106,23 @@ impl GroupShared {
         }
     }
 
-    /// Adds the weight of a run that was applied.
+    /// Adds an applied run to the weighted size of the unsaved log, and returns whether a default snapshot is now due.
     fn is_default_snapshot_due(&self, run: &Run) -> bool {
         if self.triggers.snapshot_entries > 0 {
             return false;
         }
         let weight = run.encoded_len() as u64 + run.count() as u64 * ENTRY_WEIGHT_BYTES;
         let before = self.triggers.unsaved_bytes.fetch_add(weight, Ordering::Relaxed);
-        // Counting the replicas takes a lock, so that is done once per smallest share.
+        // `unsaved_bytes_max` takes a lock to count the replicas, so call it only when the total crosses a multiple of
+        // the smallest possible limit.
         let step = (self.host.config.unsaved_log_bytes_max / SHARES_MAX).max(1);
         before % step + weight >= step && before + weight >= self.unsaved_bytes_max()
     }
 
     /// Arranges for the replica to be notified once `index` is applied. Returns whether `index` is applied already.
     pub(crate) fn notify_when_applied(&self, index: Index) -> bool {
-        // Store, then load: `publish_applied` does the reverse, so one of the two sees the other.
+        // Store the awaited index, then load the applied index. `publish_applied` does the reverse, so at least one
+        // thread sees the other's store.
         self.triggers.notify_at.store(index.0, Ordering::SeqCst);
         self.published.applied.load(Ordering::SeqCst) >= index.0
     }

@@ -71,13 +71,14 @@ impl GroupShared {
 
     /// Records the state hash after the check at `index` was applied.
     pub(crate) fn note_check(&self, machine: &dyn DynMachine, index: Index) {
-        // During replay after a start, the storage may be ahead of the check.
+        // While the log is replayed after a start, the state machine's storage may already contain commands that follow
+        // the check entry, so its hash would not be comparable.
         let ahead = machine.storage().is_some_and(|storage| storage.last_command > index);
         if self.witness || ahead {
             return;
         }
-        // Hashing changes no replicated state, so a panic only means no hash. Failing the apply would stop every
-        // replica, again on each restart.
+        // Hashing changes no replicated state, so a panic only means no hash. Treating the panic as an apply failure
+        // would stop every replica, and would do so again after each restart.
         let hash = std::panic::catch_unwind(AssertUnwindSafe(|| machine.state_hash())).unwrap_or_else(|panic| {
             tracing::error!(group = %self.group, %index, reason = panic_text(&*panic), "hashing the state panicked");
             None

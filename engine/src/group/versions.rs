@@ -1,6 +1,6 @@
 //! Refuses the commands that need a later version of their factory than the cluster has finalized.
 //!
-//! Every way to propose a command passes here. It costs one load unless an upgrade is in progress.
+//! Every way to propose a command passes here. The check costs one atomic load unless an upgrade is in progress.
 
 use crate::group::GroupShared;
 use bytes::BytesMut;

@@ -41,8 +41,8 @@ impl Starter {
 }
 
 impl StartSpec {
-    /// The history and the members with which this start on `host` begins a group by hand, if its replica is not
-    /// stored.
+    /// The epoch, fingerprint and members of the group that this start would create by hand on `host`, if the replica
+    /// is not stored yet.
     ///
     /// # Errors
     /// If those members are invalid, or do not include the replica.
@@ -110,8 +110,8 @@ pub(super) fn initial_state(
     Ok(state)
 }
 
-/// The state of a replica that starts from a snapshot. Only the snapshot holds the members, so an interrupted start
-/// leaves a joining replica, which decides nothing.
+/// The state of a replica that starts from a snapshot. The members are recorded only in the snapshot, so an interrupted
+/// start leaves a replica that knows no members and just waits to join.
 pub(super) fn state_of(record: SnapshotRecord, history: History, group: GroupId, replica: ReplicaId) -> GroupState {
     let (pos, epoch, fingerprint) = (record.meta.pos, history.epoch(), history.fingerprint());
     GroupState {

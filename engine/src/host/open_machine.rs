@@ -71,7 +71,8 @@ impl Opened {
         if storage == NewStorage::Empty
             && let Some(failed) = &self.failed
         {
-            // The storage may hold commands of another history, which the group's next start would mistake for its own.
+            // The storage may hold commands from an unrelated log, which the group's next start would mistake for its
+            // own.
             return Err(format!("cannot verify that the new group's storage is empty: {failed}"));
         }
         // Storage that cannot be opened may contain anything.
@@ -84,7 +85,7 @@ impl Opened {
         marked.map_err(|error| format!("cannot record the storage's history marker: {error}"))
     }
 
-    /// Whether the storage has state of its own.
+    /// Whether the state machine keeps its state on disk, and its storage was opened successfully.
     fn is_on_disk(&self) -> bool {
         self.failed.is_none() && self.machine.kind() == MachineKind::OnDisk
     }
@@ -97,11 +98,12 @@ pub(crate) struct StartPoint {
     pub(crate) recover: Option<SnapshotMeta>,
     /// The state machine is at or past the newest snapshot.
     pub(crate) is_current: bool,
-    /// Restrictions on the core.
+    /// What the Raft core must not do until the replica has its state again.
     pub(crate) guard: Guard,
     /// The index that the state machine reports. It is committed, and may be past the end of the log.
     pub(crate) machine: Index,
-    /// The storage belongs to another history of the group, and must not be read until a snapshot replaces it.
+    /// The storage holds data from another epoch or origin of the group, and must not be read until a snapshot replaces
+    /// it.
     pub(crate) former: bool,
 }
 
@@ -143,8 +145,8 @@ impl StartPoint {
             let sessions = if reader.header().session_bytes > 0 { reader.sessions()? } else { Vec::new() };
             Ok((reader.header().clone(), sessions))
         });
-        // Cursors are stored only in the snapshot file. If that file is unreadable, storage with a later entry covers
-        // the snapshot only if the file was too small to hold cursors.
+        // Cursors are stored only in the snapshot file. If that file is unreadable, the replica can resume from its
+        // storage only if the storage has reached the snapshot's index and the file was too small to hold cursors.
         let is_empty = newest.is_some_and(|record| record.bytes <= empty_file_bytes(&meta));
         if let Err(error) = &read
             && !error.is_unusable()
@@ -157,7 +159,8 @@ impl StartPoint {
         let members = &meta.membership;
         let is_alone = members.replicas().all(|other| other == replica || members.is_witness(other));
         let (needed, is_full, sessions) = match &read {
-            // An in-memory state machine records no last command, but empty storage lacks its state all the same.
+            // A snapshot that an in-memory state machine saved records no last command, but empty storage must still be
+            // loaded from it.
             Ok((header, _))
                 if header.kind != MachineKind::OnDisk && header.content == Content::Full && machine.is_zero() =>
             {

@@ -104,7 +104,8 @@ impl Sink {
 
 impl FrameSink for Sink {
     fn frame(&mut self, from: HostId, lane: Lane, frame: Bytes) {
-        // A host with a hung disk still makes calls and reports its health, and must still lose its groups.
+        // Calls and leadership status messages do not count as signs of life: a host with a hung disk still sends them,
+        // and its groups must still elect other leaders.
         if !CallRecord::is_frame(&frame) && !HostMessage::is_leadership_status(&frame) {
             self.detector.heard(self.now, from);
         }
@@ -168,7 +169,7 @@ impl Worker for Poller {
         let calls = &self.sink.host.calls;
         if calls.has_work() || self.calls_at <= now {
             let host = &self.sink.host;
-            // A host that runs no replicas sends no heartbeats.
+            // Do not report idle peers as suspected, because a host that runs no replicas sends no heartbeats.
             let suspected = || host.peers.suspected().into_iter().filter(|id| !host.links.get(*id).is_idle()).collect();
             self.calls_at = calls.round(now, &*self.transport, suspected);
         }

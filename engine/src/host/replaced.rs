@@ -3,8 +3,8 @@
 //! Releases up to 0.1.4 ran that import without the application, and left a marker in the former replica's snapshot
 //! directory. That directory stays until the storage is deleted.
 //!
-//! Invariant: storage is deleted only while no replica of its group relies on any. A factory may ignore the replica's
-//! ID.
+//! Invariant: storage is deleted only while no replica of the group needs its own storage. The reason is that a factory
+//! may ignore the replica's ID, and so give the old and the new replica the same storage.
 
 use crate::host::start::Starter;
 use crate::state::registry::placement_file::DISCARDED;
@@ -55,7 +55,7 @@ impl Starter {
         let (factories, store) = (&self.host.factories, self.snapshots.store());
         let (None, stored) = self.host.registry.find(group) else { return Ok(None) };
         let Some(state) = stored.filter(|state| !state.removed) else {
-            // A second restore has removed the successor too.
+            // A second restore has also removed the replica that replaced `former`.
             let record = factories.catalog().and_then(|file| file.replica(group));
             return Ok(record.filter(|managed| managed.deleting == Some(DISCARDED)).map(|managed| managed.machine));
         };

@@ -1,14 +1,15 @@
 //! Compares the members passed to the restart of a stored replica with the members that the replica knows.
 //!
-//! The list never takes effect, but a wrong list shows that other hosts may be creating a second group under this ID.
-//! Invariant: the initial and the current members are accepted, even if this replica has missed changes.
+//! The given member list never takes effect, but a wrong list shows that other hosts may be creating a second group
+//! under this ID. Invariant: the initial and the current members are accepted, even if this replica has missed changes.
 
 use crate::error::StartError;
 use crate::host::load_log::READ_BYTES;
 use longboat_logdb::{GroupState, LogReader};
 use longboat_raft::{ConfigChange, EntryKind, HostId, Membership, ReplicaId, quorum};
 
-/// Returns whether the stored state accounts for the `given` members, and an error if it proves them wrong.
+/// Returns whether the `given` members match a present or possible past membership of the stored replica, and an error
+/// if the stored state proves them wrong.
 pub(super) fn check_members(
     reader: &dyn LogReader,
     state: &GroupState,
@@ -23,7 +24,8 @@ pub(super) fn check_members(
     // An unreadable log proves nothing here, and is handled when it is loaded.
     let Some(known) = memberships(reader, state, base) else { return Ok(true) };
     let was_member = |(id, host)| known.iter().any(|m| m.host_of(id) == Some(host) || m.removed.contains(&id));
-    // The memberships before a snapshot are lost, but not the IDs in them.
+    // The memberships from before the snapshot are not stored, but each of their replica IDs is still listed as a
+    // member or as removed.
     let may_be_earlier = base != initial && places(given).all(was_member);
     if may_be_earlier || known.iter().any(is_given) {
         return Ok(true);

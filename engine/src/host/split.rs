@@ -3,15 +3,16 @@
 //!
 //! A split *in place* has the reverse order: the state machine creates the child's state and drops it from its own in
 //! one write, which is synced before the child's first record. The parent applies nothing more until that record is
-//! durable. So storage whose last command is the split may lack the child's record. With any other storage, the record
-//! exists.
+//! durable. So storage whose last command is the split may lack the child's record. If the storage has applied a later
+//! command, the child's record exists.
 //!
 //! The journal is not atomic across groups, so every step is idempotent, and a restart repeats them all.
 //!
 //! Invariants:
-//! - The part is dropped only in place, once the child's records are durable, or if this host must not have the child.
+//! - The parent drops the child's part of the state only in a split in place, or after the child's records are durable,
+//!   or if this host must not have the child.
 //! - A child that has a snapshot is never overwritten, and a blank child keeps its term and vote.
-//! - A failure, or a local child of another origin, stops the parent replica before the drop.
+//! - A failure, or a local child of another origin, stops the parent replica before it drops the child's part.
 
 mod abandon;
 
@@ -62,7 +63,7 @@ struct Seeder {
     task: SplitTask,
     split: Split,
     stage: Stage,
-    /// In place, the parent's state machine has applied the split already.
+    /// How the state is split. If it is split in place, the parent's state machine has applied the split already.
     method: SplitMethod,
     /// The child's state machine and settings, until it starts.
     built: Option<BuiltReplica>,
@@ -102,7 +103,8 @@ enum LocalChild {
     Seeded {
         is_running: bool,
     },
-    /// The child's replica ID cannot be used on this host any more. The group's history may be unrelated.
+    /// The child's replica ID cannot be used on this host any more. The group that last used the ID may be unrelated to
+    /// this split.
     Gone,
     /// A group of another origin.
     Foreign,
@@ -156,7 +158,7 @@ impl Seeder {
         }
     }
 
-    /// Runs user code under the stall watch.
+    /// Runs user code, catching its panics, and marks the call so that the watchdog can detect a stall.
     fn call<T>(&self, code: impl FnOnce() -> T) -> Result<T, String> {
         let _inside = self.progress.inside();
         std::panic::catch_unwind(AssertUnwindSafe(code)).map_err(|panic| panic_text(&*panic))
@@ -166,7 +168,7 @@ impl Seeder {
         let mut machine = self.parent().machine.lock();
         let result = self.call(|| code(&mut **machine)).and_then(|result| result.map_err(|error| error.to_string()));
         if let Err(reason) = &result {
-            // Under the lock, so that no read sees a half-dropped state.
+            // Fail the replica while the state machine is still locked, so that no read sees a partly split state.
             self.fail(reason);
         }
         result
@@ -196,8 +198,8 @@ impl Seeder {
         }
     }
 
-    /// Infers the outcome of a split that the parent's storage has passed. The child was durable before the storage
-    /// passed the split, if the split was accepted and is not the storage's last command.
+    /// Infers the outcome of a split whose entry the parent's storage has already applied. If the split was accepted
+    /// and the storage has applied a later command, the child's records are durable.
     fn replay(&mut self) -> Result<Next, String> {
         let last_command = self.with_machine(|machine| Ok(machine.storage().map(|storage| storage.last_command)))?;
         let may_be_unfinished = last_command == Some(self.split.index()) && self.names_this_store();
@@ -246,7 +248,8 @@ impl Seeder {
                     Some(classify(state.bootstrap.replica, !is_blank(state), state.bootstrap.history(), false))
                 }
                 (None, Some(shared)) => {
-                    // Read first: a joining replica adopts its history before it gets members.
+                    // Read the members before the epoch and fingerprint, because a joining replica sets them in the
+                    // opposite order.
                     let has_state = !shared.membership().hosts.is_empty();
                     Some(classify(shared.replica, has_state, shared.history(), true))
                 }
@@ -298,7 +301,8 @@ impl Seeder {
         self.starter.host.group(self.split.child()).is_none_or(|child| child.is_stopping())
     }
 
-    /// Builds the child and starts it. Without `start`, asks for its snapshot instead.
+    /// Builds the child and starts it. If `start` is `None`, asks the caller to save the child's first snapshot
+    /// instead.
     fn start_child(&mut self, start: Option<Start>) -> Result<Next, String> {
         let (starter, child, replica) = (Arc::clone(&self.starter), self.split.child(), self.parent().replica);
         let build = || starter.host.prepare_replica(&self.task.begin.machine_type, child, replica, false);
@@ -327,7 +331,7 @@ impl Seeder {
             }
             // The group was deleted.
             Err(StartError::Removed { .. }) => self.drop_part(),
-            // Another start or a removal came first.
+            // Another start of the child, or its removal, is under way, so try again later.
             Err(StartError::AlreadyStarted(_) | StartError::BeingRemoved(_)) => Ok(Next::Poll(JobState::Blocked)),
             Err(_) if self.backoff.failed(starter.host.clock.now()) => Ok(Next::Poll(JobState::Blocked)),
             Err(error) => Err(error.to_string()),

@@ -37,8 +37,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The election timeouts that a write may take before a leader considers its disk stalled. One timeout would suffice
-/// for a single slow disk. But if all disks are slow, a new leader would be no better.
+/// The number of election timeouts that a write may take before a leader considers its disk stalled. One timeout would
+/// suffice for a single slow disk. But if all disks are slow, a new leader would be no better.
 const DISK_STALL_TIMEOUTS: u64 = 2;
 
 /// How a replica is started.
@@ -51,7 +51,7 @@ pub enum Start {
     Join,
     /// Restarts an existing replica.
     Restart,
-    /// Begins a group's history from this locally durable snapshot, as every member's host does.
+    /// Starts a new group from this locally durable snapshot. Every member's host starts its replica in the same way.
     Snapshot(Box<SnapshotRecord>, Fingerprint),
     /// Like `Snapshot`, for a child whose parent has put the child's state in the storage. The snapshot holds only
     /// metadata.
@@ -83,8 +83,8 @@ impl StartSpec {
 const INFLIGHT_BYTES_MAX: u64 = 64 << 20;
 /// The maximum unacknowledged appends per follower.
 const INFLIGHT_APPENDS_MAX: usize = 256;
-/// The size from which a snapshot's lease setting is read ahead of its state. A smaller snapshot is loaded about as
-/// fast.
+/// The snapshot size from which a starting replica reads the snapshot's lease setting separately, before it loads the
+/// state. Loading all of a smaller snapshot takes hardly longer than that read.
 const LARGE_SNAPSHOT_BYTES: u64 = 1 << 20;
 
 fn election_spread(group: GroupId) -> u64 {
@@ -111,7 +111,7 @@ pub struct Starter {
     pub(super) replaced: Mutex<Vec<(GroupId, ReplicaId)>>,
     /// The number of replica starts since the host started.
     incarnations: AtomicU64,
-    /// The arrival channel of each step worker.
+    /// For each step worker, the channel on which it receives newly built replicas.
     loaders: Vec<Sender<Box<Replica>>>,
     pub(super) snapshots: Arc<SnapshotIo>,
 }
@@ -245,7 +245,8 @@ impl Starter {
         }
         let started: Vec<_> = built.iter().map(|r| Arc::clone(&r.shared)).collect();
         self.host.registry.start(&started, &continued, &self.host.lifecycle)?;
-        // Submitted before the replicas are loaded, so that their writes follow their bootstrap records.
+        // Submit the bootstrap records before the workers load the replicas, so that each replica's later writes follow
+        // its bootstrap record.
         for part in new.chunks_mut(FIRST_WRITES_MAX) {
             let first_writes =
                 part.iter_mut().map(|(at, (state, run))| built[*at].first_write(*state, run.take())).collect();
@@ -348,14 +349,15 @@ impl Starter {
         let is_recovered = opened.recovered.is_some();
         let (state, new) = match opened.recovered.take().map(|recovered| *recovered).or(state) {
             Some(state) if is_recovered => (state, true),
-            // A crash during a start from a snapshot may have left only the first record.
+            // A crash during a start from a snapshot may have left only the bootstrap record. Such a blank replica is
+            // created again.
             Some(state) if !(state.removed || has_snapshot && is_blank(&state)) => (state, false),
             former => {
                 if given.is_some() {
                     self.check_not_restored(group, id)?;
                 }
                 let mut first = initial_state(start, group, id, self.host.config.host)?;
-                // A blank replica may have voted.
+                // Even a replica without a log or a snapshot may have voted, so keep its term and vote.
                 if let Some(blank) = former.as_ref().filter(|s| !s.removed && s.bootstrap.replica == id)
                     && blank.hard_state.term >= first.hard_state.term
                 {
@@ -498,7 +500,8 @@ impl Starter {
             seed,
             election_timeout_nanos: config.election_timeout_nanos,
             heartbeat_interval_nanos: config.heartbeat_interval_nanos,
-            // A chunk is closed only after it exceeds its bound, and must still fit one append.
+            // A chunk of proposals is closed only after it exceeds `CHUNK_BYTES_MAX`, and must still fit in one append
+            // message.
             append_bytes_max: 2 * CHUNK_BYTES_MAX,
             append_runs_max: longboat_transport::wire::APPEND_RUNS_MAX,
             inflight_appends_max: INFLIGHT_APPENDS_MAX,
@@ -519,8 +522,8 @@ impl Starter {
                 .host
                 .leases
                 .get()
-                // A read of the catalog must prove a quorum: a change that lacks a quorum could still be committed
-                // later.
+                // The catalog gets no lease, because its reads must prove that a quorum is reachable: a change that is
+                // proposed without a quorum could still be committed later.
                 .filter(|policy| !self.host.factories.is_catalog(config.group) && (policy.covers)(config.group))
                 .map_or(0, |policy| policy.nanos),
             disk_timeout_nanos: DISK_STALL_TIMEOUTS * config.election_timeout_nanos,
@@ -561,8 +564,8 @@ impl std::fmt::Debug for Starter {
     }
 }
 
-/// Whether a bootstrapped replica may give up its origin. It has acknowledged no entry, so its term and vote are all
-/// that it must keep.
+/// Whether a bootstrapped replica may forget its initial members, and join the group instead. It has acknowledged no
+/// entry, so its term and vote are all that it must keep.
 fn can_rejoin(state: &GroupState) -> bool {
     !state.removed && !is_blank(state) && state.snapshot.is_none() && state.last.index.is_zero()
 }

@@ -91,7 +91,8 @@ impl Starter {
         self.host.registry.stored(group).as_ref().is_some_and(|s| s.bootstrap.gone.contains(&replica))
     }
 
-    /// Drops the tombstones that the recorded IDs of merged groups make redundant. Also drops them from the log store.
+    /// Drops the tombstones of merged groups, which are redundant once the groups' IDs are recorded as merged. Also
+    /// drops them from the log store.
     pub fn drop_merged_tombstones(&self) {
         let Some(file) = self.host.factories.catalog() else { return };
         for (group, replica) in self.host.registry.drop_tombstones(|group| file.is_only_merged(group)) {

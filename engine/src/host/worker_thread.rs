@@ -63,7 +63,7 @@ pub(crate) struct WorkerThread {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// Where the apply workers are, in relation to the step thread, which runs the poller and the step workers.
+/// Which thread has the apply workers. The *step thread* is the one that runs the poller and the step workers.
 enum Phase {
     /// The step thread has the apply workers, but is not running them.
     Stepping,
@@ -196,7 +196,8 @@ impl WorkerThread {
             if stopping && !work.again {
                 return;
             }
-            // The flag is read under the lock, since the other thread takes no workers after its last round.
+            // Read the stop flag under the lock, because the step thread does not take apply workers back after its
+            // last round.
             let mut phase = phase.lock();
             if !self.shared.stalls.has_any() && !self.stop.load(Ordering::SeqCst) {
                 *phase = Phase::Returning(applies);

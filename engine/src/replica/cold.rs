@@ -31,7 +31,7 @@ pub(crate) struct ColdState {
     pub(crate) routes: Vec<(ReplicaId, HostId)>,
     /// A received snapshot that was just delivered to the core.
     pub(crate) delivered: Option<Index>,
-    /// Restored from a snapshot that the state machine must recover from first.
+    /// The snapshot from which a starting replica's state machine must recover before it applies entries.
     pub(crate) recover_first: Option<Box<SnapshotMeta>>,
     /// The snapshot that reset the log, until its record is durable. Recovery, reads, saves and applies wait for the
     /// record, so that a crash cannot leave the state machine ahead of the log.
@@ -48,7 +48,7 @@ pub(crate) struct ColdState {
     pub(super) splits: Vec<OpenSplit>,
     /// Forwarded proposals that wait for the end of a leader transfer.
     pub(super) held_forwards: HeldForwards,
-    /// The position of the state, while pins watch for its next change.
+    /// The log position and membership of the current state, while pins watch for the state's next change.
     pub(super) pinned: Option<Box<SnapshotMeta>>,
 }
 

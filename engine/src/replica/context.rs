@@ -58,7 +58,8 @@ pub(crate) enum Deferred {
     Rewrite,
     /// A client's request about the log.
     Log(Box<LogRequest>),
-    /// A hold on the log was released, so a postponed compaction can proceed.
+    /// Something that kept log entries from being compacted no longer needs them, so a postponed compaction can
+    /// proceed.
     Compact,
 }
 
@@ -76,7 +77,7 @@ impl StepContext {
         self.items_for(shared).push_back(item);
     }
 
-    /// Queues the close as a task of its own, since a panic discards the rest of a task.
+    /// Queues the closing of the state machine as a task of its own, since a panic discards the rest of a task.
     pub(crate) fn close_machine(&mut self, shared: &Arc<GroupShared>) {
         self.apply[shared.apply_worker()].push(ApplyTask { shared: Arc::clone(shared), items: ApplyItems::new() });
         self.apply(shared, ApplyItem::Close);

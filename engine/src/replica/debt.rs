@@ -1,4 +1,5 @@
-//! Counts the committed entries that a leader has yet to send a voter towards the debt of the voter's host.
+//! Tracks each peer host's *debt*: the bytes of committed entries that this host's leaders have yet to send to voters
+//! on that peer.
 //!
 //! Invariant: a host's debt is the sum of the [`Debt`]s that exist for it. Dropping a `Debt` removes its part of the
 //! sum.
@@ -9,8 +10,9 @@ use crate::state::peers::Peer;
 use longboat_raft::{Core, Index, ReplicaId, Time};
 use std::sync::Arc;
 
-/// One voter's part of the debt. The part begins when committed entries have not even been sent to the voter. It ends
-/// once the voter has been sent all of them and writes are not slowed, or once the voter stops responding or advancing.
+/// One voter's part of its host's debt, which is the size of the committed entries that the voter has not been sent.
+/// Tracking begins when some committed entries have not even been sent to the voter. It ends once the voter has been
+/// sent all of them and writes are not slowed, or once the voter stops responding or advancing.
 pub(super) struct Debt {
     host: Arc<HostShared>,
     peer: Arc<Peer>,
@@ -20,7 +22,7 @@ pub(super) struct Debt {
     /// The bytes that the leader had appended at the last update, and its last index.
     log_bytes: u64,
     last: Index,
-    /// The voter's position, and when it got there.
+    /// The voter's match index, and the time at which that index last advanced.
     matched: (Index, Time),
     /// While writes are slowed, when the group's next turn begins and how many bytes it may append then.
     turn: Option<(Time, usize)>,
@@ -39,7 +41,7 @@ impl Debt {
         Self { host, peer, bytes: 0, sample: (0, 0), log_bytes, last, matched: (matched, Time::ZERO), turn: None }
     }
 
-    /// Adds entries to the estimate of their size.
+    /// Adds entries to the sample from which the average entry size is estimated.
     pub(super) fn sample(&mut self, bytes: u64, entries: u64) {
         self.sample = (self.sample.0 + bytes, self.sample.1 + entries);
     }
@@ -49,7 +51,8 @@ impl Debt {
         self.turn
     }
 
-    /// Recomputes the debt, and charges the group for what it has appended. Returns whether the debt still counts.
+    /// Recomputes the debt, and charges the group for what it has appended. Returns whether this voter's debt must
+    /// still be tracked.
     pub(super) fn update(&mut self, now: Time, core: &Core, member: ReplicaId, log_bytes: u64) -> bool {
         let responds = !core.is_absent(member) && !core.awaits_answer_of(member);
         let Some(progress) = core.progress(member).filter(|_| responds) else { return false };
@@ -76,7 +79,8 @@ impl Debt {
         self.turn = turn;
         // A host that has fallen behind the log's start is still lagging while it gets a snapshot.
         let is_behind = Self::is_owed(core, member) && (advances || is_lagging);
-        // Without throttling, a group that has just caught up would fall behind again at the other groups' expense.
+        // Keep throttling a group that has just caught up, or it would fall behind again and take bandwidth from the
+        // other groups.
         is_behind || (advances && turn.is_some())
     }
 

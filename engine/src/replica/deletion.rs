@@ -5,8 +5,8 @@ use crate::replica::Replica;
 
 impl Replica {
     /// Describes the replica for a stop that follows at once. With `may_defer`, returns `None` if the replica should
-    /// first finish a split or a membership change. A split's child needs the parent's replicas. A membership change
-    /// must end before the replica can vouch for the members.
+    /// first finish a split or a membership change. A split's child needs the parent's replicas. Until a membership
+    /// change has ended, the replica cannot report reliably who the members are.
     pub(crate) fn state_for_deletion(&self, may_defer: bool) -> Option<StoppedForDeletion> {
         let is_splitting = !self.cold.splits.is_empty() || self.core.has_unapplied_split();
         let may_change = self.core.may_have_unapplied_config();

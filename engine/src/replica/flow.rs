@@ -1,4 +1,4 @@
-//! A replica's part in its worker's queues and counts.
+//! Tracks which of its step worker's queues a replica is in, and which of the host's counters include it.
 
 use crate::replica::Replica;
 use crate::replica::snapshot::spill::Spill;
@@ -13,7 +13,7 @@ pub(crate) struct FlowState {
     paused: bool,
     /// The replica is in the eviction queue.
     evictable: bool,
-    /// The replica's backlog is under review.
+    /// Admission control is monitoring the replica's unfinished requests.
     watched: bool,
     /// The replica's core refuses appends.
     overloaded: bool,
@@ -28,9 +28,10 @@ pub(crate) struct FlowState {
     leads: bool,
     /// The replica has published the index through which it must apply to be caught up.
     knows_catch_up: bool,
-    /// The replica's proposals wait for a turn, because a voter is catching up.
+    /// The replica's proposals wait until the group may append again, because writes are throttled while a voter
+    /// catches up.
     pub(super) awaits_turn: bool,
-    /// The replica's turn has come, and the client queue has not used it yet.
+    /// The throttled replica may append again, and has not yet taken proposals from the client queue.
     pub(super) has_turn: bool,
     pub(super) spill: Option<Box<Spill>>,
 }
@@ -43,7 +44,7 @@ pub(crate) enum Campaign {
     /// The replica's campaign will probably fail.
     Deferred,
     Queued,
-    /// A request waits for its leader.
+    /// A client request is waiting for the group to elect a leader.
     Urgent,
 }
 

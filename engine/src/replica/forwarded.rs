@@ -26,7 +26,8 @@ impl Replica {
         let (term, again) = (self.core.term(), now.plus_nanos(self.forward_timeout_nanos()));
         let commands = self.tracker.get_mut().map_or(0, |tracker| tracker.due_forwards(now, term, again));
         let changes = self.admin_due_forwards(now, term, again);
-        // An existing answer from this term only waits for the log to be handed to apply.
+        // If the leader has already answered in this term, do not ask again. That answer is used once the entries that
+        // it covers have been handed to the apply worker.
         let answered = self.closed.as_ref().is_some_and(|closed| closed.term == term);
         let nothing = commands == 0 && changes == 0;
         if nothing || answered || self.core.role() == Role::Leader {
@@ -40,7 +41,8 @@ impl Replica {
         if closed.forwards.start != self.origin.start {
             return;
         }
-        // An earlier answer from this term is usable sooner. Proposals that it does not cover are queried again.
+        // Keep an earlier answer from the same term, because it can be used sooner. Proposals that it does not cover
+        // are queried again.
         if self.closed.as_ref().is_none_or(|earlier| earlier.term < closed.term) {
             self.closed = Some(Box::new(closed));
         }

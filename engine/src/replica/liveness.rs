@@ -1,12 +1,14 @@
-//! What a replica leaves to its host's failure detector, and how a leader learns that a stopped member has returned.
+//! The failure detection that a replica delegates to its host, and how a leader learns that a stopped member has
+//! started again.
 //!
 //! A resting or quiesced leader sends no heartbeats, and a joining or non-campaigning replica cannot announce itself.
-//! Host heartbeats therefore count replica starts. A stop notice is stored with that count ([`Starts`]), and is valid
-//! until the member's host starts another replica.
+//! Each host heartbeat therefore carries the number of replicas that its sender has started. A stop notice is stored
+//! with that count ([`Starts`]), and is valid until the member's host starts another replica.
 //!
-//! Invariant: such a leader omits a member from its sums only while the stop notice is valid. Otherwise the member is
-//! *lagging*, like a member on a suspected host: the sums differ until the hosts compare their groups, and the member
-//! responds or the notice is repeated. This holds if the notice and the heartbeat are reordered or lost.
+//! Invariant: such a leader omits a member from its host's heartbeat checksums (the *sums*) only while the member's
+//! stop notice is valid. Otherwise the member is *lagging*, like a member on a suspected host: the sums differ until
+//! the hosts compare their groups, and the member responds or the notice is repeated. This holds if the notice and the
+//! heartbeat are reordered or lost.
 
 use crate::replica::Replica;
 use crate::state::peers::{Peer, PeerTable};
@@ -33,7 +35,7 @@ impl Replica {
         }
     }
 
-    /// Whether an omitted member has stopped, and its host has started no replica since the notice.
+    /// Whether a member is known to have stopped, and its host has started no replica since the stop notice.
     pub(crate) fn misses(&self, member: ReplicaId, host: &Peer) -> bool {
         let said = || self.cold.missed.iter().find(|m| m.0 == member).map(|m| m.1);
         let holds = || said().is_some_and(|as_of| as_of >= host.started());
@@ -91,7 +93,7 @@ impl Replica {
         }
     }
 
-    /// What this replica leaves to its host's failure detector, if anything.
+    /// The peer hosts that this replica relies on its host's failure detector to watch, if there are any.
     pub(crate) fn liveness_entry(&self, peers: &PeerTable) -> Result<Option<LivenessEntry>, UnknownHost> {
         let core = &self.core;
         let Some(leader) = core.leader() else {
@@ -132,7 +134,7 @@ impl Replica {
     }
 }
 
-/// The replica relies on the host of a member, but does not know that host.
+/// The replica would delegate the failure detection of a member, but does not know which host the member is on.
 pub(crate) struct UnknownHost;
 
 type PeerRoles = SmallVec<(HostId, PeerRole), 2>;
@@ -151,7 +153,8 @@ pub(crate) struct LivenessEntry {
 /// The relation of a delegated or quiesced replica to one peer host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerRole {
-    /// The replica leads this member. The member is `lagging` if it was omitted without being known to have stopped.
+    /// The replica leads this member. The member is `lagging` if the leader has stopped sending to it without knowing
+    /// that it has stopped.
     Leads { member: ReplicaId, lagging: bool },
     /// The replica leads, and the member on the peer has stopped.
     Misses,

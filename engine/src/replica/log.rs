@@ -120,7 +120,8 @@ impl Replica {
     /// The write of [`Replica::bootstrap`] for a new or rejoining replica.
     pub(crate) fn first_write(&self, mut hard_state: HardState, run: Option<Box<Run>>) -> FirstWrite {
         if self.snapshots.newest().is_some() {
-            // Nothing is committed until the snapshot's record follows.
+            // Store a commit index of zero for now. The real commit index is written with the snapshot's record, which
+            // follows.
             hard_state.commit = Index::ZERO;
         }
         let (group, replica, history) = (self.config.group, self.config.replica, self.history);
@@ -134,7 +135,7 @@ impl Replica {
         Some(Update { group: self.config.group, hard_state, record: Some(Box::new(record)), ..Update::default() })
     }
 
-    /// The replica's first record.
+    /// The replica's bootstrap record, which is its first record in the log store.
     pub(crate) fn bootstrap(&self) -> Bootstrap {
         Bootstrap {
             replica: self.config.replica,

@@ -56,8 +56,8 @@ use longboat_rsm::{MachineKind, RequestError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The most bytes of entries that a follower keeps until its next message instead of getting ready handling only to
-/// free them.
+/// The most bytes of applied entries that a follower leaves cached until its next message. With more, the step worker
+/// revisits the follower just to free them.
 const UNSETTLED_BYTES_MAX: usize = 4 << 10;
 
 /// A replica in its worker's table.
@@ -82,7 +82,8 @@ pub struct Replica {
     /// The core received input after ready handling began, and needs another pass.
     has_new_input: bool,
     cold: LazyBox<ColdState>,
-    /// The leader's answer about forwarded proposals, until it can be used.
+    /// The leader's answer to the query for lost forwarded proposals, kept until the entries that it covers have been
+    /// handed to the apply worker.
     closed: Option<Box<ClosedForwards>>,
     reads: ReadState,
     snapshots: SnapshotState,
@@ -266,7 +267,8 @@ impl Replica {
         if is_reading && self.shared.machine.kind() == MachineKind::OnDisk {
             vitals.request_disk_probe();
         }
-        // Any other replica would only pass a copy of the proposal to this leader.
+        // Extend proposal deadlines on a working leader: a retry on any other replica would only be forwarded to this
+        // leader again.
         let is_working = self.core.role() == Role::Leader && !self.core.machine_is_unavailable();
         if is_working && !vitals.delays_proposals() && reaches_quorum(&self.shared.host, self.core.membership()) {
             tracker.extend_proposals(now);
@@ -283,7 +285,7 @@ impl Replica {
             || self.core.has_liveness_change()
     }
 
-    /// Reads the apply worker's progress, if it has work of this replica.
+    /// Reads the apply worker's progress, if that worker has unfinished work for this replica.
     pub fn take_applied(&mut self) {
         if !self.awaits_apply() {
             return;
@@ -304,7 +306,7 @@ impl Replica {
         }
     }
 
-    /// Publishes what inline reads rely on.
+    /// Publishes the last index, the commit index and the end of the lease, for reads that run on the caller's thread.
     fn publish_commit(&self) {
         let (p, core) = (&self.shared.published, &self.core);
         update(&p.last, core.last().index.0);
@@ -319,7 +321,8 @@ impl Replica {
         p.set_leader(core.term(), core.leader());
         self.publish_commit();
         update(&p.start, core.start().index.0);
-        // Chunks whose clients have all timed out stay tracked until their fate is known, which needs a quorum.
+        // Do not count the tracked chunks if all their clients have timed out. They stay tracked until their outcome is
+        // known, which needs a quorum.
         let tracked = self.tracker.get().filter(|tracker| tracker.deadline() != NEVER).map_or(0, Tracker::under_way);
         let (waiting, reads) = self.waiting.get().map_or((0, 0), |waiting| (waiting.count(), waiting.reads()));
         let comparisons = self.cold.get().map_or(0, |cold| cold.comparisons.len());

@@ -1,8 +1,8 @@
 //! Tracks the peers whose replica of the group has another origin, and decides which side stops.
 //!
-//! Safety does not depend on the decision, since no message crosses origins. Invariant: a replica with data stops only
-//! if the voters that may share its origin are too few for a quorum. Once the replica's log has grown, those voters
-//! include every voter without data, since such a voter may yet join the replica.
+//! Safety does not depend on the decision, since replicas with different origins ignore each other's Raft messages.
+//! Invariant: a replica with data stops only if the voters that may share its origin are too few for a quorum. Once the
+//! replica's log has grown, those voters include every voter without data, since such a voter may yet join the replica.
 
 use crate::events::ReplicaEvent;
 use crate::net::origin::{expected_history, has_run, is_empty, notice};
@@ -13,7 +13,8 @@ use longboat_raft::{History, HostId, ReplicaId, StoreId, Time};
 use longboat_transport::wire::OriginNotice;
 use std::sync::atomic::Ordering;
 
-/// The election timeouts for which a mismatch counts against the quorum. The peer may have been replaced since.
+/// The number of election timeouts for which a peer that was seen with another origin is excluded from the possible
+/// quorum. The exclusion expires because the peer may have been replaced since.
 const MISMATCH_TIMEOUTS: u64 = 4;
 
 /// A peer's replica with another origin. There is at most one per host.
@@ -27,7 +28,7 @@ pub(crate) struct Mismatch {
 }
 
 impl Replica {
-    /// Whether the replica is joining and has neither members nor a log, so that it can adopt any history.
+    /// Whether the replica is joining and has neither members nor a log, so that it can adopt any epoch and origin.
     pub(crate) fn is_blank(&self) -> bool {
         self.core.membership().hosts.is_empty() && self.core.last().index.is_zero()
     }
@@ -55,7 +56,8 @@ impl Replica {
             (self.stored_state(), self.core.leader(), self.is_fenced(&cx.io.host.stores, theirs.replica));
         let (own, members) = (notice(&state), self.core.membership());
         if theirs.wants_reply {
-            // Only a notice tells whether the peer has data.
+            // A Raft message does not say whether its sender has data, so ask the peer for an origin notice, which
+            // does.
             let wants_reply = is_message && (is_empty(&state) || own.has_data);
             cx.outbound.push_origin(host, OriginNotice { wants_reply, ..own });
         }
@@ -66,7 +68,8 @@ impl Replica {
         }
         let has_member = members.hosts.values().any(|member| member.host == host);
         if leader.is_none() && may_ask {
-            // A witness or non-voting member never campaigns, and would hear only from the other side's leader.
+            // Ask the other members for their origins. A witness or non-voting member never campaigns, and would
+            // otherwise hear only from the leader with the conflicting origin.
             for other in hosts_of(self.shared.host.config.host, members).into_iter().filter(|other| *other != host) {
                 cx.outbound.push_origin(other, OriginNotice { wants_reply: true, ..own });
             }

@@ -1,8 +1,9 @@
-//! Sends a leader's paced appends through the append queues of its members' hosts, and makes its proposals take turns
-//! while such a host catches up.
+//! Sends a leader's flow-controlled (*paced*) appends through the append queue of each member's host, and throttles the
+//! leader's proposals while such a host catches up.
 //!
-//! Invariant: after ready handling, a replica holds room in a window only for appends that it expects to be
-//! acknowledged, and is queued only for members that have a demand. Dropping the replica releases both.
+//! Invariant: after ready handling, a replica occupies space in a peer's send window only for appends that it expects
+//! to be acknowledged, and is in a peer's queue only if it has entries to send to the member there. Dropping the
+//! replica releases both.
 
 use crate::group::reason;
 use crate::replica::Replica;
@@ -16,7 +17,7 @@ use longboat_raft::{Demand, Index, Output, Progress, ReplicaId, Time};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// The members that wait for paced appends, have some in flight, or are owed entries.
+/// The members that wait for paced appends, have some in flight, or have not been sent all committed entries.
 pub(super) type PacedMembers = SmallVec<PacedMember, 2>;
 
 pub(super) struct PacedMember {
@@ -39,7 +40,7 @@ impl Drop for PacedMember {
 }
 
 impl Replica {
-    /// Whether an acknowledgement may free room in a window.
+    /// Whether this replica has paced members, so that an acknowledgement may free space in a peer's send window.
     pub(crate) fn is_pacing(&self) -> bool {
         self.paced.is_some()
     }
@@ -149,7 +150,7 @@ impl Replica {
         self.core.progress(member).expect("only members have a demand").next().prev()
     }
 
-    /// Returns whether sending stopped only because the member has had its bytes for this pass.
+    /// Returns whether sending stopped only because the member's byte limit for this pass was reached.
     fn serve_demand(
         &mut self,
         cx: &mut StepContext,

@@ -30,10 +30,10 @@ pub(crate) enum Via {
     Core(u64),
     /// By the leader, under this context. The core does not know of the request.
     Leader(u64),
-    /// By the members' hosts, in the exchange with this number or a later exchange.
+    /// By the members' hosts, in their replies to the read check with this number or a later one.
     Hosts {
         number: u64,
-        /// The term in which `confirmed` followed this leader.
+        /// The term in which the members in `confirmed` were found to follow this leader.
         term: Term,
         confirmed: SmallVec<ReplicaId, 2>,
     },

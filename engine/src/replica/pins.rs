@@ -1,4 +1,5 @@
-//! The step worker's side of a [pin](crate::group::pin): watches for changes, and queues captures ahead of them.
+//! The step worker's side of a [pin](crate::group::pin): watches for committed entries that change the state, and has
+//! the apply worker capture the pinned state before it applies them.
 //!
 //! Invariant: while `cold.pinned` is set, it is the position of the last entry that was handed to apply, and no command
 //! or split lies between a current pin's index and that position.
@@ -20,7 +21,7 @@ impl Replica {
         if self.core.guard() != Guard::None || self.shared.witness || index.is_zero() {
             return reply.resolve(Err(RequestError::StateLost));
         }
-        // Until a split has ended, the lineage may be wrong about the child.
+        // Until a split has ended, the group's list of children may be wrong about whether the new child exists.
         if self.cold.installing.is_some() || self.is_splitting() {
             return reply.resolve(Err(RequestError::Busy));
         }
@@ -33,7 +34,8 @@ impl Replica {
         self.cold.pinned = Some(Box::new(SnapshotMeta { pos, membership: self.core.membership().clone() }));
     }
 
-    /// Queues the capture of a pin, unless a change of the state has queued the capture already.
+    /// Asks the apply worker to capture a pin's state, unless a newly committed entry has triggered the capture
+    /// already.
     pub(crate) fn capture_pin(&mut self, cx: &mut StepContext, pin: Arc<StatePin>) {
         if let Some(meta) = self.cold.pinned.as_deref()
             && pin.begin_capture()

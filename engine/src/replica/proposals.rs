@@ -18,13 +18,15 @@ use std::sync::Arc;
 const DRAIN_BYTES_MAX: usize = 4 << 20;
 
 impl Replica {
-    /// Acts on the ready flags in `reasons`. `take_proposals` is false during a hold, and while the disk is behind.
-    /// Returns whether the replica needs ready handling. Reads that bypass the core need none.
+    /// Acts on the ready flags in `reasons`. `take_proposals` is false while a backup has paused the group's commands,
+    /// and while the disk is behind. Returns whether the replica needs ready handling. Reads that bypass the core need
+    /// none.
     pub(crate) fn drain(&mut self, cx: &mut StepContext, now: Time, reasons: u32, take_proposals: bool) -> bool {
         if reasons & reason::MAY_SEND != 0 {
             self.sending.has_turn();
         }
-        // A request must not wait for this replica's turn to learn that its leader has failed.
+        // Update the suspected hosts now, so that a request does not wait for the rate-limited wakeup that would tell
+        // this replica that its leader has failed.
         self.sync_suspicions(now, &cx.io.host.peers);
         let (request, only_reads) = self.drain_queue(cx, now, take_proposals).unwrap_or_default();
         // A requested snapshot stands in for an automatic snapshot, but an export does not.
@@ -85,7 +87,8 @@ impl Replica {
         let has_more = !inbox.chunks.is_empty();
         self.put_back(cx, inbox);
         if has_more {
-            // The drained part is written and replicated while the rest is checksummed and sealed.
+            // Continue in a later round, so that the chunks proposed so far are written and replicated while the
+            // remaining chunks are checksummed and sealed.
             self.queued_until = NEVER;
             self.shared.ready(reason::QUEUE);
         }
@@ -129,8 +132,8 @@ impl Replica {
         if count == inbox.chunks.len() { inbox.chunks.clear() } else { drop(inbox.chunks.drain(..count)) }
     }
 
-    /// Proposes, parks or fails the chunk's entries. The caller drops the rest of the chunk, which is too large to
-    /// move.
+    /// Proposes, parks or fails the chunk's entries. The chunk is borrowed because the struct is too large to move
+    /// cheaply, and the caller drops what is left of it.
     fn propose(&mut self, now: Time, chunk: &mut Chunk) {
         if chunk.builder.is_empty() {
             return;

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 
 /// The heartbeat intervals after which a read index request is presumed lost and retried.
 const READ_RETRY_HEARTBEATS: u64 = 2;
-/// The most times that this timeout doubles.
+/// The most times that the timeout of a read index request doubles.
 const READ_BACKOFF_MAX: u32 = 5;
 
 /// The part of the read path that outlives individual reads.
@@ -30,7 +30,8 @@ pub(super) struct ReadState {
 }
 
 impl ReadState {
-    /// Contexts derive from the incarnation, so that a response to an earlier incarnation matches no request.
+    /// The IDs (*contexts*) of read index requests start from the incarnation number, so that a response to an earlier
+    /// incarnation matches no request.
     pub(super) fn new(incarnation: u64) -> Self {
         Self { next_context: incarnation | 1, retry_at: NEVER, handed: 0, backoff: 0, backed_off_at: Time::ZERO }
     }
@@ -52,7 +53,7 @@ impl Replica {
         context
     }
 
-    /// A context that is unique across this replica's incarnations.
+    /// Returns a request ID (*context*) that is unique across this replica's incarnations.
     pub(crate) fn next_context(&mut self) -> u64 {
         let number = self.reads.next_context;
         self.reads.next_context = self.reads.next_context.wrapping_add(1);
@@ -122,8 +123,8 @@ impl Replica {
         }
     }
 
-    /// The index for the reads that have been taken from the queue, if this replica has a lease. A leader also brings
-    /// its group's setting up to date here, so a group without reads never has leases.
+    /// The read index for the dequeued reads, if this replica has a leader lease. This is also where a leader proposes
+    /// the group's lease setting, so a group without reads never enables leases.
     fn lease_read_index(&mut self, cx: &StepContext, now: Time) -> Option<Index> {
         if !self.core.uses_leases() {
             return None;
@@ -132,13 +133,14 @@ impl Replica {
         if self.core.wants_other_lease() {
             self.core.propose_lease(now);
         }
-        // The round's time may precede the reads.
+        // Read the clock again, because the reads may have been submitted after the round began.
         let index = self.core.lease_read_index(host.clock.now());
         longboat_raft::sometimes!(index.is_some(), "lease-read");
         index
     }
 
-    /// The members that this host's sums count as following this leader in its current term, with their hosts.
+    /// The members that this host's heartbeat checksums include as followers of this leader in its current term, with
+    /// their hosts.
     fn indexed_members(&self) -> impl Iterator<Item = (HostId, ReplicaId)> {
         let entry = self.liveness.as_deref().filter(|entry| entry.term == self.core.term());
         entry.map_or(&[][..], |entry| &entry.roles).iter().filter_map(|&(host, role)| match role {
@@ -152,8 +154,9 @@ impl Replica {
         !self.waiting.asked.is_empty()
     }
 
-    /// Handles a host's reply to the exchanges through `answered`. `agrees` is whether its sum equals this host's.
-    /// Returns whether that decided any reads.
+    /// Handles a peer host's reply to the read checks numbered up to `answered`. `agrees` is whether the peer's
+    /// checksum of the groups that it follows matches this host's. Returns whether any reads were confirmed, or must
+    /// now be confirmed by the core instead.
     pub(crate) fn on_read_reply(&mut self, now: Time, from: HostId, answered: u64, agrees: bool) -> bool {
         if self.waiting.asked.is_empty() {
             return false;
@@ -231,10 +234,12 @@ impl Replica {
         while self.waiting.asked.front().is_some_and(|r| r.since.plus_nanos(timeout) <= now) {
             let asked = self.waiting.asked.pop_front().expect("the queue is not empty");
             asked.via.give_up(&mut self.core);
-            // A host may be alive although its replica does not answer.
+            // Wake the core so that it checks the other replicas itself: a host may be alive although its replica does
+            // not answer.
             self.core.wake(now);
             self.reads.retry_at = now;
-            // One lost connection may time out many requests.
+            // Double the timeout only for a request that was sent after the last doubling, because one lost connection
+            // may time out many requests.
             let is_news = asked.since >= self.reads.backed_off_at;
             if is_news {
                 self.reads.backoff = (self.reads.backoff + 1).min(READ_BACKOFF_MAX);

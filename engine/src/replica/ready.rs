@@ -23,7 +23,8 @@ impl Replica {
     pub(crate) fn handle_ready(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
         self.sync_suspicions(now, &cx.io.host.peers);
         self.take_applied();
-        // First trim the entries that a follower has not freed yet, so that the run to hand out is the oldest.
+        // First free the entries that a follower has applied but still caches, so that the next run to apply is the
+        // oldest cached run.
         self.core.trim();
         self.core.take_output(now, out);
         self.publish_commit();
@@ -90,7 +91,8 @@ impl Replica {
             self.fetch(&cx.io, fetch);
         }
         out.clear();
-        // A busy replica never quiesces. Without this shrink, it would take this slow path forever.
+        // Free the cold state if it is empty. A busy replica never quiesces, so it would otherwise keep that state and
+        // take this slow path forever. Without this shrink, it would take this slow path forever.
         self.cold.shrink();
         again
     }
@@ -109,7 +111,8 @@ impl Replica {
             cx.pipeline.push_token(self.at, token);
         }
         if let Some(meta) = &out.recover {
-            // The log is kept, so the entries after the snapshot are handed out at once.
+            // This snapshot does not reset the log, so the entries after it go to the apply worker without waiting for
+            // the snapshot's record to be durable.
             let record = Some(self.record_install(cx, meta.clone(), false));
             cx.pipeline.push(Update { record, ..self.empty_update() });
         }
@@ -120,7 +123,8 @@ impl Replica {
                 // The target should know the latest commit index when it campaigns.
                 cx.outbound.expedite(now, host);
                 if !cx.io.host.vitals.judged().is_fit() {
-                    // The target has the whole log, so it need not wait for the disk that the leader is leaving.
+                    // The transfer target has the whole log, so send `TimeoutNow` without waiting for a write to this
+                    // unfit host's disk.
                     cx.outbound.push(Some(host), group, self.history, message);
                     continue;
                 }
@@ -222,7 +226,7 @@ impl Replica {
                 Event::RoleChanged { role, .. } => self.shared.host.metrics.role_changed(role),
                 Event::Removed { change } => self.cold.removed = Some(RemovalNotice::new(now, change)),
                 Event::MembershipChanged { .. } => {
-                    // The new members' hosts have not been checked for suspicion.
+                    // Force a new check of whether the members' hosts are suspected or fenced.
                     self.suspicions = 0;
                     self.fences = 0;
                     let after = self.shared.host.interner.membership(Arc::clone(self.core.shared_membership()));

@@ -1,11 +1,11 @@
-//! Carries forwarded proposals across a change of leader, so that a leader transfer fails none.
+//! Preserves forwarded proposals across a change of leader, so that a leader transfer makes none of them fail.
 //!
-//! During a transfer the leader holds the proposals that reach it, and appends them if the transfer fails. Otherwise it
-//! refuses them as a follower. The proposer keeps a copy, and proposes the copy again once an entry of a later term is
-//! committed without the proposals.
+//! During a transfer the leader buffers the proposals that reach it, and appends them if the transfer fails. Otherwise
+//! it refuses them as a follower. The proposer keeps a copy, and proposes the copy again once an entry of a later term
+//! is committed without the proposals.
 //!
-//! The leader also holds forwarded proposals until their turn while a voter catches up, but not so long that they seem
-//! lost.
+//! While writes are throttled so that a voter can catch up, the leader also buffers forwarded proposals until the group
+//! may append again, but not so long that their proposer suspects that they are lost.
 //!
 //! Invariants: a command is applied at most once, because only the leader of the term in which it was forwarded appends
 //! it. A replica's proposals stay in order, because newer proposals wait until the proposals of earlier terms are
@@ -18,14 +18,14 @@ use crate::util::NEVER;
 use longboat_raft::{Body, Message, RefusedForward, RefusedReason, Term, Time};
 use std::collections::VecDeque;
 
-/// The most bytes of forwarded entries that a leader holds. Beyond this size, or beyond the host's memory limit, the
+/// The most bytes of forwarded entries that a leader buffers. Beyond this size, or beyond the host's memory limit, the
 /// leader refuses the entries as busy during a transfer, and otherwise appends them early.
 const HELD_BYTES_MAX: usize = 16 << 20;
 
-/// The forwarded proposals that a leader holds, in order of arrival.
+/// The forwarded proposals that a leader has buffered and not appended yet, in order of arrival.
 #[derive(Debug, Default)]
 pub(super) struct HeldForwards {
-    /// The held messages, each with its time of arrival and its size in bytes.
+    /// The buffered messages, each with its time of arrival and its size in bytes.
     messages: VecDeque<(Time, usize, Message)>,
     bytes: usize,
     charge: QueueCharge,
@@ -52,7 +52,8 @@ impl Replica {
         self.core.transferee().is_some() || !self.cold.held_forwards.is_empty() || self.turn().is_some()
     }
 
-    /// Holds a forwarded proposal during a transfer or until its turn, and otherwise passes it to the core.
+    /// Buffers a forwarded proposal during a leader transfer or while writes are throttled, and otherwise passes it to
+    /// the core.
     pub(crate) fn take_forward(&mut self, now: Time, message: Message) {
         if self.turn().is_none() || !self.has_room_for_forwards() {
             self.step_held_forwards(now, usize::MAX);
@@ -72,13 +73,14 @@ impl Replica {
         self.cold.held_forwards.has_room(self.shared.host.budgets.memory())
     }
 
-    /// When the oldest held proposal is appended without a turn, so that its proposer does not ask whether it was lost.
+    /// The time at which the oldest buffered proposal is appended despite throttling, so that its proposer does not ask
+    /// whether it was lost.
     pub(super) fn forwards_overdue_at(&self) -> Time {
         let oldest = self.cold.held_forwards.messages.front().filter(|_| self.core.transferee().is_none());
         oldest.map_or(NEVER, |(since, ..)| since.plus_nanos(self.forward_timeout_nanos() / 2))
     }
 
-    /// Passes the held proposals whose turn has come to the core.
+    /// Passes as many buffered proposals to the core as write throttling now allows.
     pub(super) fn release_forwards(&mut self, now: Time) {
         if !self.cold.held_forwards.is_empty() {
             let bytes_max = self.turn().map_or(usize::MAX, |(at, bytes)| if at <= now { bytes } else { 0 });
@@ -86,8 +88,8 @@ impl Replica {
         }
     }
 
-    /// Passes about `bytes_max` of held proposals, and all overdue proposals, to the core. Does nothing during a leader
-    /// transfer.
+    /// Passes about `bytes_max` bytes of buffered proposals, and all overdue proposals, to the core. Does nothing
+    /// during a leader transfer.
     fn step_held_forwards(&mut self, now: Time, mut bytes_max: usize) {
         if self.cold.held_forwards.is_empty() || self.core.transferee().is_some() {
             return;
@@ -108,7 +110,7 @@ impl Replica {
     }
 
     fn step_forward(&mut self, now: Time, message: Message) {
-        // Checked now instead of on arrival, because the outcome can change while a proposal is held.
+        // Check for a refusal now instead of on arrival, because the outcome can change while a proposal is buffered.
         if let Body::Forward(run) = &message.body
             && (self.refuse_if_leaving(message.from, run)
                 || ((run.has_config() || run.is_control()) && self.refuse_misplaced(message.from, run)))
@@ -123,7 +125,8 @@ impl Replica {
 impl Replica {
     /// Handles the refusal of a forwarded run.
     pub(super) fn forward_refused(&mut self, refused: &RefusedForward) {
-        // The addressee leads no longer, so a later term will follow.
+        // `NotLeader` means that the recipient is no longer the leader, so the proposal can wait for the leader of a
+        // later term.
         let awaits_leader = refused.reason == RefusedReason::NotLeader;
         if self.admin_refused(refused, awaits_leader) {
             return;
@@ -140,7 +143,8 @@ impl Replica {
         self.tracker.get().is_some_and(|tracker| tracker.has_forwarded_before(self.core.term()))
     }
 
-    /// Parks the proposals that the committed `term` has left out, ahead of newer proposals.
+    /// Requeues, ahead of newer proposals, the proposals that were forwarded before `term` and had not been committed
+    /// when an entry of `term` was.
     pub(super) fn park_outlived(&mut self, term: Term) {
         if self.tracker.has_forwarded_before(term) {
             for mut chunk in self.tracker.take_outlived(term).into_iter().rev() {

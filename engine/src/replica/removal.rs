@@ -1,8 +1,9 @@
 //! The proposals of a replica that leaves its group.
 //!
-//! A removed replica is sent no entry after its removal, so it could not learn the outcome of a proposal there. It
-//! takes no proposal once it knows that it is leaving, and the leader refuses the proposals that the replica has
-//! forwarded too late. After its removal notice it keeps running until its earlier proposals have their results.
+//! A removed replica is sent none of the entries that follow its removal in the log, so it could not learn the outcome
+//! of a proposal among them. It accepts no proposal once it knows that it is leaving, and the leader refuses the
+//! proposals that the replica has forwarded too late. After its removal notice it keeps running until its earlier
+//! proposals have their results.
 
 use crate::replica::Replica;
 use crate::util::NEVER;
@@ -19,7 +20,7 @@ const APPLY_WAIT_NANOS: u64 = 20_000_000_000;
 pub(crate) struct RemovalNotice {
     change: Index,
     stop_at: Time,
-    /// Until when a slow state machine may postpone `stop_at`.
+    /// The latest time to which a slow state machine may postpone `stop_at`.
     limit: Time,
 }
 
@@ -40,8 +41,8 @@ impl Replica {
         self.cold.removed.map_or(NEVER, |notice| notice.stop_at)
     }
 
-    /// Whether a removed replica should keep running for its proposals. If so, it gets ready handling when they are
-    /// applied.
+    /// Whether a removed replica should keep running for its proposals. If so, its step worker is notified when the
+    /// entries handed to the apply worker have been applied.
     pub(crate) fn awaits_last_results(&mut self, now: Time) -> bool {
         self.shared.notify_when_applied(self.core.handed());
         self.take_applied();

@@ -23,9 +23,9 @@ pub(super) struct LogRetention {
 struct Holds {
     pins: Vec<Pin>,
     last_number: u64,
-    /// The target of a compaction that a hold has postponed.
+    /// The target index of a compaction that was postponed because its entries were still needed.
     postponed: Option<Index>,
-    /// The hold that postponed the compaction was for a lagging follower.
+    /// The compaction was postponed because a lagging follower needs the entries.
     awaits_follower: bool,
 }
 

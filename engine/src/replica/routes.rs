@@ -50,7 +50,8 @@ impl Replica {
         if self.host_of(from).is_some_and(|known| known != host) {
             return Err(Rejection::Misdirected);
         }
-        // The core answers this with a removal notice, and takes nothing from it.
+        // A removed member's vote request is harmless: the core only answers it with a removal notice, and changes no
+        // state.
         let gets_notice = matches!(message.body, Body::RequestVote { .. }) && self.core.removed_may_go();
         let name = (self.config.group, self.history.epoch(), from);
         let is_fenced = || stores.is_former_member_fenced(host, name, &self.shared.initial_membership);
@@ -80,8 +81,9 @@ impl Replica {
         }
     }
 
-    /// A heartbeat commits what its addressee has acknowledged. A fenced member's host may run another replica under
-    /// that ID. That replica lacks the entries, and would treat the commit index as an invariant violation.
+    /// Clears the commit index in a heartbeat to a fenced member, because that index assumes that the recipient still
+    /// has the entries that it acknowledged. A fenced member's host may run another replica under that ID. That replica
+    /// lacks the entries, and would treat the commit index as an invariant violation.
     #[inline]
     pub(crate) fn withhold_commit_from_fenced(&mut self, stores: &PeerStores, message: &mut Message) {
         if let Body::Heartbeat { commit, .. } = &mut message.body
@@ -126,16 +128,17 @@ impl Replica {
         }
     }
 
-    /// Moves a joining replica, which has neither members nor a log yet, to its group's current history.
+    /// Gives a joining replica, which has neither members nor a log yet, its group's current epoch and fingerprint.
     pub(crate) fn adopt_history(&mut self, cx: &mut StepContext, history: History) {
         self.history = history;
-        // In the new history a replica ID may be on another host, and this term may have another leader.
+        // In the new epoch or origin, a replica ID may be on another host, and this term may have another leader.
         if let Some(cold) = self.cold.get_mut() {
             cold.routes.clear();
         }
         self.core.forget_leader();
         self.shared.set_history(history);
-        // Precedes the replica's first write in the new history, and shares its sync.
+        // This bootstrap record precedes the replica's first write under the new epoch and fingerprint, and becomes
+        // durable in the same sync.
         let record = Some(Box::new(Record::Bootstrap(self.stored_state().bootstrap)));
         cx.pipeline.push(Update { record, ..self.empty_update() });
     }

@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - No snapshot covers a split that is not settled. Otherwise other replicas could skip it, and leave one host with
-//!   the child's only copy. A restart therefore replays `Begin`, and the hold needs no record of its own.
+//!   the child's only copy. A restart therefore replays `Begin`, and so postpones snapshots again without a separate
+//!   durable record.
 //! - Until `End`, the leader appends no membership change and no other split. Every `Begin` in the log names the
 //!   members that are in effect at its index.
 
@@ -25,7 +26,8 @@ use longboat_rsm::{RequestError, SplitDone, SplitError, Stage};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The first interval between two looks at the child. It grows by a quarter each time, up to the heartbeat interval.
+/// The first interval between two checks of whether the split's child has committed an entry. It grows by a quarter
+/// each time, up to the heartbeat interval.
 const FIRST_POLL_NANOS: u64 = 1_000_000;
 
 /// A split that has not both ended and been applied on this replica.
@@ -59,7 +61,8 @@ enum Phase {
         forward_at: Time,
         proposed: Term,
     },
-    /// The log has moved on. `End` says whether the split was accepted; a later split or membership change does not.
+    /// A later committed entry has ended the split. `End` says whether the split was accepted; a later split or
+    /// membership change does not.
     Ended(Option<bool>),
 }
 
@@ -159,9 +162,11 @@ impl Replica {
         if asked != current || self.core.has_pending_config() {
             return Err(ChangeError::ChangeId { asked, current });
         }
-        // A requester that has yet to apply the last possible split retries, and then finds the limit itself.
+        // At the limit on children, answer with a transient refusal. A requester that has not applied the latest split
+        // yet retries, and then detects the limit itself.
         let is_full = self.shared.lineage().children().len() >= CHILDREN_MAX;
-        // A removed replica may have the only state, and would drop the child's part.
+        // A removed replica may have the only copy of the state, and would drop the child's part without creating the
+        // child.
         let is_unconfirmed = !self.core.membership().removed.is_empty() && !self.core.removed_may_go();
         let needs_removed = is_unconfirmed && !self.core.has_state();
         if is_full || needs_removed || !self.cold.splits.is_empty() || self.core.has_pending_change() {
@@ -205,7 +210,8 @@ impl Replica {
 
     fn begin_split(&mut self, run: &Run, begin: SplitBegin) -> ApplyItem {
         self.end_splits(|_| true, None);
-        // Otherwise a restart without a quorum would find the child beside a parent that has not given up its part.
+        // Persist the commit index. Otherwise, after a restart without a quorum, the child could exist while its parent
+        // has not reapplied the split and still has the child's part.
         self.core.persist_commit();
         self.has_new_input = true;
         let origin = self.origin;
@@ -315,7 +321,8 @@ impl Replica {
     /// Looks at the child of an applied split, and proposes `End` if `End` is due. Returns whether `End` was proposed.
     fn poll_split(&mut self, now: Time, split: &mut OpenSplit) -> bool {
         split.schedule_poll(now, self.heartbeat_nanos());
-        // An outcome that is unknown settles only through the child, which proves that the split was accepted.
+        // Treat an unknown outcome as accepted. Such a split settles only on evidence that the child has existed, which
+        // proves that it was accepted.
         let accepted = !matches!(split.outcome, Some(SplitOutcome::Refused(_) | SplitOutcome::Stored(Some(false))));
         let leads = self.core.role() == Role::Leader;
         if split.phase == Phase::Unsettled
@@ -324,14 +331,15 @@ impl Replica {
             split.phase = Phase::Settled { forward_at: self.retry_after(now), proposed: Term::ZERO };
         }
         let Phase::Settled { forward_at, proposed } = split.phase else {
-            // Repeated, because the first requests may arrive before the other replicas of the child have started.
+            // Ask the child to campaign at every poll, because its first vote requests may arrive before its other
+            // replicas have started.
             if let Some(child) = split.child_replica.as_ref().filter(|_| leads) {
                 self.shared.host.command(child.worker(), Command::Campaign(Arc::clone(child), split.pos.term));
             }
             return false;
         };
         let is_due = if leads { proposed != self.core.term() } else { forward_at <= now };
-        // The entries that are not handed out yet may include `End`.
+        // A follower waits until it has processed all committed entries, because they may already include `End`.
         if !is_due || (!leads && self.core.handed() < self.core.commit()) {
             return false;
         }

@@ -21,9 +21,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The applied entries that a log may hold beyond what its settings explain.
+/// How many more applied entries than its snapshot settings account for a log may contain before it is reported as not
+/// compacted.
 const EXCESS_ENTRIES_MAX: u64 = 100_000;
-/// The bytes that a replica may append after its default snapshot was due.
+/// The bytes that a replica may append after its default snapshot was due, before its log is reported as not compacted.
 const OVERDUE_BYTES_MAX: u64 = 256 << 20;
 
 /// The host's knowledge of its peers and stalls, looked up once for a batch of reports.
@@ -140,7 +141,8 @@ impl Replica {
         if !view.has_address {
             return Some(FollowerState::NoAddress);
         }
-        // A member that restarts talks only to its leader, so the others must check that its stop notice still holds.
+        // A member that restarts talks only to its leader, so the other replicas must check that its stop notice is
+        // still valid.
         let is_gone = core.is_gone(member) && (leads || view.peer.as_ref().is_some_and(|p| self.misses(member, p)));
         if self.follows_a_leader() || !(is_gone || view.is_suspected || core.awaits_answer_of(member)) {
             return None;
@@ -198,7 +200,7 @@ impl Replica {
     fn is_log_overdue_by(&self, entries: u64, bytes: u64) -> bool {
         let held = self.applied().0.saturating_sub(self.core.start().index.0);
         let excess = held.saturating_sub(self.config.compaction_overhead);
-        // One interval per kept snapshot, and one for a save in progress.
+        // Allow one snapshot interval's worth of entries for each kept snapshot, and one more for a save in progress.
         let intervals = u64::from(self.config.snapshots_kept) + 1;
         let exceeds = |every: u64| excess.saturating_sub(every.saturating_mul(intervals)) >= entries;
         if self.shared.snapshot_entries() > 0 {
@@ -356,7 +358,8 @@ impl Replica {
         vec![Diagnosis::new(problem, cause)]
     }
 
-    /// The usual remedies for an outage give up the host, which is wrong for a host that responds.
+    /// Chooses the remedy for an outage. The usual remedies treat the member's host as lost, which is wrong for a host
+    /// that responds.
     fn remedy<'a>(&self, problem: Problem, outages: impl IntoIterator<Item = &'a Outage>) -> &'static str {
         let fault = outages.into_iter().find_map(|outage| self.shared.host.link_fault(outage.host));
         fault.map_or(problem.remedy(), |fault| fault.remedy())

@@ -87,7 +87,8 @@ struct Forwarded {
     ask_at: Time,
     /// The copy of the chunk's entries. `None` once a later chunk has overtaken this chunk.
     kept: Option<Kept>,
-    /// The kept bytes of all chunks forwarded before this one, counted from an arbitrary start.
+    /// The total size of the copies kept for all chunks that were forwarded before this one. It is a running total, so
+    /// only differences are meaningful.
     kept_before: usize,
     /// The chunk was also forwarded in an earlier term.
     is_repeat: bool,
@@ -130,7 +131,7 @@ pub struct Tracker {
     local: ShortQueue<Local>,
     forwarded: VecDeque<Forwarded>,
     handed: ShortQueue<Handed>,
-    /// No deadline is earlier than this.
+    /// A lower bound on the deadlines of the tracked requests.
     deadline: Option<Time>,
 }
 
@@ -234,8 +235,9 @@ impl Tracker {
         chunks
     }
 
-    /// Whether the chunk stays pending despite a refusal: it can go to the next leader, or it is a repeat. A refusal
-    /// names no term, so the refusal of a repeat may concern the earlier attempt.
+    /// Whether the chunk stays pending despite a refusal: it can be sent to the next leader, or it is already being
+    /// forwarded for the second time. A refusal does not say which term it is from, so the refusal of a repeated chunk
+    /// may concern the earlier attempt.
     pub(crate) fn ignores_refusal(&self, first_sequence: u64, awaits_leader: bool) -> bool {
         let chunk = self.find_forwarded(first_sequence).map(|at| &self.forwarded[at]);
         chunk.is_ok_and(|f| f.is_repeat || (awaits_leader && f.kept.is_some()))
@@ -384,7 +386,8 @@ impl Tracker {
             return None;
         }
         let sequence = run.entries().next().expect("a run has an entry").sequence;
-        // Also if this run's chunk has expired: an overtaken chunk must not go to the next leader.
+        // Discard the copies of all earlier chunks, even if this run's own chunk has expired. A chunk that a later one
+        // has overtaken must not be sent to the next leader.
         self.forwarded.iter_mut().take_while(|f| f.end() <= sequence).for_each(|f| f.kept = None);
         let at = self.find_forwarded(sequence).ok()?;
         let f = &mut self.forwarded[at];

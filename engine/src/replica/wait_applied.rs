@@ -16,7 +16,7 @@ const WAITS_MAX: usize = 64 * 1024;
 pub(crate) struct AppliedWaiters {
     by_index: BTreeMap<Index, Vec<ReadChunk>>,
     count: usize,
-    /// No deadline is earlier.
+    /// A lower bound on the deadlines of the waiting requests.
     earliest: Time,
 }
 

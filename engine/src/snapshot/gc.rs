@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The epoch of a replaced replica's marker. No group reaches this epoch, so a replica that outlives a failed import
-/// ignores the marker.
+/// The epoch in the marker that an offline import leaves in the snapshot directory of a replica that it replaces. No
+/// group reaches this epoch, so a replica that outlives a failed import ignores the marker.
 const REPLACED: GroupEpoch = GroupEpoch(u64::MAX);
 
 /// Deletes snapshot files that no record refers to, left by a crash or superseded. Returns the replicas whose
@@ -42,7 +42,8 @@ pub(crate) fn remove_orphans(
     }
     for (group, replica) in found {
         if states.get(&group).is_some_and(|s| s.quarantined.is_some()) {
-            // Kept until the replica's data is removed, since they may be the only copy.
+            // A quarantined replica's snapshots are kept until its data is removed, since they may be the only copy of
+            // the state.
             continue;
         }
         let is_recovering = snapshots.host.stores.recoveries.pending(group, states.get(&group)).is_some();
@@ -122,8 +123,9 @@ impl SnapshotIo {
     /// Deletes any copy of a lost snapshot that a former leader sent. A copy that is being received now is left to the
     /// core.
     pub(crate) fn remove_copy(&self, group: GroupId, replica: ReplicaId, lost: Index) {
-        // Marked first, so that a transfer not seen here sees the mark and waits. A finishing transfer is marked as
-        // received before it leaves the list.
+        // Mark the snapshot as being deleted first, so that a transfer which starts after the check below sees the mark
+        // and waits. A finishing transfer is not missed, because it is marked as received before it leaves the list of
+        // running transfers.
         self.removing.lock().insert((group, lost));
         if self.receives.is_coming(group) || self.has_received(group, lost) {
             self.removing.lock().remove(&(group, lost));
@@ -248,7 +250,7 @@ impl Job for DeleteJob {
         {
             tracing::warn!(%group, error, "a removed replica's storage remains until the host restarts");
         }
-        // Before replying, since the client may immediately start the group under a new ID.
+        // Finish the removal before replying, since the client may immediately start the group under a new replica ID.
         let waiting = self.host.registry.finish_removal(group);
         self.reply.take().into_iter().chain(waiting).for_each(|mut reply| reply.resolve(Ok(())));
         JobState::Done

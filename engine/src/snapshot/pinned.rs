@@ -14,8 +14,8 @@ use longboat_rsm::snapshot::{Content, Prepared, PublishJob, SaveJob, SaveTask, S
 use std::sync::{Arc, mpsc};
 
 impl SnapshotIo {
-    /// Makes the state that was prepared at `meta` ready for its export. The result keeps neither the replica nor the
-    /// host alive.
+    /// Wraps a prepared state, whose log position and members are in `meta`, so that it can be exported later. The
+    /// result keeps neither the replica nor the host alive.
     pub(crate) fn capture(
         self: &Arc<Self>,
         shared: &Arc<GroupShared>,

@@ -188,7 +188,8 @@ impl SnapshotIo {
             return;
         };
         if stream.stream_id != chunk.stream_id {
-            // Refusing a barrier would tell the sender that the chunks still queued here are lost.
+            // An empty chunk of an unknown stream is the sender's probe for lost chunks. Refusing the probe would tell
+            // the sender that the chunks still queued here are lost.
             let received = stream.received.load(Ordering::Relaxed);
             if chunk.data.is_empty() && received < stream.chunks.lock().end {
                 self.answer(from, &ChunkKey { stream_id: stream.stream_id, ..key }, received, ChunkOutcome::Accepted);
@@ -224,11 +225,12 @@ impl SnapshotIo {
         self.host.mailboxes.step(worker).command(Command::Deliver { shared, history: key.history, from, message });
     }
 
-    /// Admits a stream if it fits beside the other streams. Returns the space that it must leave.
+    /// Admits a stream if it fits beside the other streams. Returns the free disk space that the stream must leave
+    /// unused.
     fn admit(&self, group: GroupId, stream: &Receive) -> Option<SpaceFloor> {
         let (now, free, total) = (self.host.clock.now(), self.free_bytes(), stream.total);
         let shortage = self.receives.shortages.lock().current(&group, now);
-        // Another attempt is worthwhile if it can get clearly further than the last.
+        // For a stream of unknown size, require a quarter more space than the size at which the last attempt ran out.
         let size = if total > 0 { total } else { shortage.map_or(0, |size| size.saturating_add(size / 4)) };
         let floor = SpaceFloor::new(self.host.config.disk_reserve_bytes, free);
         let streams = self.receives.streams.lock();
@@ -286,8 +288,8 @@ impl SnapshotIo {
             }
             let place = |term: Term, meta: &SnapshotMeta| (term, meta.pos.index);
             let newer = place(chunk.term, &meta).cmp(&place(old.term, &old.meta));
-            // A sender has one stream per follower, so a higher stream ID ends the old stream. A complete stream is
-            // kept, or a slow disk would never finish.
+            // A sender has one stream per follower, so a higher stream ID ends the old stream. A fully received stream
+            // that is still being synced is not replaced, or a slow disk would never finish.
             let again = old.from == from && chunk.stream_id.wrapping_sub(old.stream_id) < u64::MAX / 2;
             let newer = newer.is_gt() || (newer.is_eq() && again && !old.is_whole.load(Ordering::Relaxed));
             if !newer {
@@ -393,7 +395,8 @@ impl ReceiveJob {
             return JobState::Done;
         }
         if reply.no_space {
-            // Before the stream is removed, or a plain refusal of its next chunk would hide the cause.
+            // Report the lack of space before removing the stream. Otherwise the sender could first get a plain refusal
+            // of its next chunk, which would hide the cause.
             self.io.answer(self.from, &self.key, 0, reply);
         }
         let mut streams = self.io.receives.streams.lock();
@@ -411,7 +414,8 @@ impl ReceiveJob {
         JobState::Done
     }
 
-    /// The first chunks can arrive before the connection back is up, and the sender waits for their acknowledgement.
+    /// Acknowledges the received bytes, and schedules a retry if that cannot be sent. The first chunks can arrive
+    /// before the connection back to the sender is up.
     fn acknowledge(&mut self, now: Time) {
         let received = self.stream.received.load(Ordering::Relaxed);
         let sent = self.io.answer(self.from, &self.key, received, ChunkOutcome::Accepted);
@@ -494,7 +498,7 @@ impl ReceiveJob {
 impl Job for ReceiveJob {
     fn step(&mut self, _budget: usize) -> JobState {
         let gone = self.shared.is_closed() || self.io.host.lifecycle.is_closing();
-        // No chunk has arrived, as opposed to chunks waiting for a busy pool.
+        // The stream is stalled only if no chunk has arrived, and not if chunks are waiting for a busy pool.
         let late = !self.finishing && self.io.host.clock.now().nanos_since(self.moved) > STALL_NANOS;
         let stalled = late && self.stream.chunks.lock().chunks.is_empty();
         if gone || stalled || self.stream.replaced.load(Ordering::Relaxed) {

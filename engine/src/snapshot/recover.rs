@@ -34,7 +34,8 @@ impl SnapshotIo {
     }
 
     pub(super) fn recover_from(self: &Arc<Self>, shared: &Arc<GroupShared>, index: Index) {
-        // After a crash, storage that is ahead of the record would be asked for refusals that no snapshot carries.
+        // Wait until the snapshot's record is durable. Otherwise a crash could leave the storage ahead of the recorded
+        // snapshot, and the log replay would ask the storage which commands it had refused, which no snapshot carries.
         if shared.machine.kind() == MachineKind::OnDisk && shared.published.snapshot() < index {
             return self.await_record(shared, index);
         }

@@ -2,8 +2,8 @@
 //! worker.
 //!
 //! Invariant: no thread that others need waits for an export's volume. An export runs on threads of its own, and is
-//! spooled on this host, so that its replica's part ends before the volume is touched. An export that does not fit in
-//! the spool keeps its state machine, or its view, until it is written.
+//! first written to a local temporary file (the *spool*), so that the replica is done with it before the volume is
+//! touched. An export that does not fit in the spool keeps its state machine, or its view, until it is written.
 
 use crate::group::GroupShared;
 use crate::group::snapshot::{NotSaved, SaveOutcome, SaveTask, SnapshotOutcome, SnapshotRequest, SyncKind};
@@ -78,7 +78,9 @@ impl SnapshotIo {
             on_done: Box::new(on_done),
         })
         .syncing_later(sync != SyncKind::Unawaited, later_sync);
-        // A paused group must not wait for a pool thread. But only the pool limits the threads that stalled saves keep.
+        // A save that pauses its group gets its own thread, so that it does not wait for the pool. While any snapshot
+        // job is stalled it uses the pool instead, because only the pool limits how many threads stalled saves can
+        // occupy.
         let is_apart = is_export || (turn.is_some() && self.host.snapshot_stalls.list().is_empty());
         if let Some(turn) = turn {
             turn.follow(job.progress());

@@ -42,13 +42,14 @@ const HUNG_DISK_NANOS: u64 = 5_000_000_000;
 /// The minimum and maximum time without progress before chunks in flight are resent.
 const RESEND_NANOS: u64 = 1_000_000_000;
 const RESEND_NANOS_MAX: u64 = STALL_NANOS / 3;
-/// The resend timeout, as a multiple of the receiver's last step, so that a slow or throttled receiver gets no
-/// duplicates.
+/// The resend timeout, as a multiple of the time between the receiver's last two advances, so that a slow or throttled
+/// receiver gets no duplicates.
 const STEPS_UNTIL_RESENT: u64 = 4;
 /// How long, and at what interval, a busy receiver is probed.
 const BUSY_NANOS: u64 = 2_000_000_000;
 const BUSY_RETRY_NANOS: u64 = 50_000_000;
-/// The interval between copies of a barrier, and the time for acknowledgements to follow its reply.
+/// The interval at which a `Barrier` (a probe for lost chunks) is repeated, and how long acknowledgements are awaited
+/// after its reply.
 const BARRIER_NANOS: u64 = RESEND_NANOS / 2;
 /// The first delay before another transfer to a follower that lacked disk space.
 const NO_SPACE_RETRY_NANOS: u64 = 1_000_000_000;
@@ -71,7 +72,7 @@ struct Answers {
     window: AtomicU64,
     /// The stream ID of the barrier that awaits a reply.
     barrier: Mutex<Option<u64>>,
-    /// The receiver is busy and drops chunks, so its responses to them are ignored.
+    /// The receiver is busy and drops chunks, so its refusals of those chunks are ignored.
     receiver_busy: AtomicBool,
     /// Another follower has asked for the state machine's only streamed view.
     is_awaited: AtomicBool,
@@ -253,7 +254,7 @@ impl Drop for SendJob {
         io.sends.answers.lock().remove(&self.stream_id);
         io.sends.retained.fetch_sub(self.made - self.acked, Ordering::Relaxed);
         if self.stop.is_some() {
-            // Drop the view first: reporting its end may close the storage.
+            // Drop the view first, because reporting the end of the stream may close the storage that the view reads.
             self.source = Source::File(None);
             shared.job_done(MachineJob::Streamed);
         }
@@ -376,7 +377,7 @@ impl SendJob {
             self.responses = responses;
             self.moved = now;
         }
-        // No more than was sent, whatever the receiver says.
+        // Ignore an acknowledgement of more bytes than this job has produced.
         let acked = acked.min(self.made);
         if acked > self.acked {
             self.io.sends.retained.fetch_sub(acked - self.acked, Ordering::Relaxed);

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 const DOUBLINGS_MAX: u32 = 4;
 
 /// The free space that a transfer must leave: the next threshold at which the host would refuse more work (see
-/// `state::flow::disk_space`). A host that is already short of space still takes snapshots, which let it drop its log.
+/// `state::flow::disk_space`). A host that is already short of space still accepts snapshots, because installing one
+/// lets it delete log entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SpaceFloor {
     threshold: u64,

@@ -5,11 +5,14 @@
 //! `backlog_nanos_max`.
 //!
 //! Invariants:
-//! - A burst is accepted: the backlog must be too long in three reviews, without being short in between.
+//! - A short burst is accepted: requests are refused only after the backlog was too long in three reviews, without
+//!   being short in between.
 //! - A backlog that shrinks is not overload. The replica then has capacity to spare, which its past rate does not show.
 //! - An election, a save or a stall is not overload. A period without progress counts only while the replica waits for
-//!   the disk or an append window. A pause spoils at most two other periods: those in which it begins and ends.
-//! - A backup's hold is not overload. No replica is reviewed during a hold, and all periods begin anew after it.
+//!   the disk or an append window. A pause lowers the measured throughput of at most two other periods: those in which
+//!   it begins and ends.
+//! - A backup's pause of writes (a *hold*) is not overload. No replica is reviewed during a hold, and all periods begin
+//!   anew after it.
 //! - A limit is at least one request, and is lifted once the backlog is short and no client was refused for a period.
 
 use crate::config::EngineConfig;
@@ -27,8 +30,8 @@ const REVIEWS: u8 = 3;
 const SPARE_SHARE: u32 = 8;
 /// The most reviews in one round.
 const REVIEWS_PER_ROUND: usize = 256;
-/// The weight of the last period in the moving average. A group that waits for its turn finishes its whole backlog at
-/// once, and that period alone would raise its limit.
+/// The weight of the last period in the moving average. A throttled group finishes its whole backlog at once when its
+/// turn comes, and without averaging that one period would raise its limit.
 const PERIOD_WEIGHT: f32 = 0.175;
 
 /// The replicas of a worker that have a backlog.
@@ -37,7 +40,7 @@ pub(super) struct Admission {
     watched: VecDeque<Watch>,
     /// Zero if admission control is off.
     backlog_nanos_max: u64,
-    /// The requests that the watched replicas may have together, however slow they are.
+    /// The number of unfinished requests that the watched replicas may have in total, however slow they are.
     requests_min: usize,
 }
 
@@ -91,7 +94,7 @@ impl Admission {
         }
     }
 
-    /// Begins every period anew, without the time for which a hold has kept the commands waiting.
+    /// Restarts every review period, so that the time for which a backup has paused commands is not measured.
     #[cold]
     pub(super) fn restart(&mut self, now: Time, table: &mut ReplicaTable) {
         for watch in &mut self.watched {

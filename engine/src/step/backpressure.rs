@@ -96,12 +96,12 @@ impl Backpressure {
         }
     }
 
-    /// Releases the charge of an unloaded replica.
+    /// Subtracts an unloaded replica's cached entries from the host's memory total.
     pub(super) fn release(&mut self, replica: &mut Replica) {
         self.delta_bytes += replica.flow.charge(0);
     }
 
-    /// Updates the host's total.
+    /// Adds this worker's change in cached bytes to the host's memory total.
     pub(super) fn publish_memory(&mut self, budgets: &Budgets) {
         let (memory, delta) = (budgets.memory(), std::mem::take(&mut self.delta_bytes));
         if delta != 0 || memory.refuses_proposals() {
@@ -109,8 +109,8 @@ impl Backpressure {
         }
     }
 
-    /// Updates the host's total, evicts while the total is over the cache budget, and lets replicas accept appends
-    /// again.
+    /// Updates the host's memory total, evicts cached entries while the total is over the cache budget, and lets
+    /// replicas accept appends again.
     pub(super) fn end_round(&mut self, now: Time, budgets: &Budgets, table: &mut ReplicaTable) {
         self.publish_memory(budgets);
         let memory = budgets.memory();

@@ -1,6 +1,6 @@
 //! Batches a busy worker's client requests: after it has proposed to many groups at once, it takes no more requests
-//! until those proposals are written and committed. Meanwhile each group's queue grows, and one visit then serves all
-//! of it.
+//! until those proposals are written and committed. Meanwhile each group's client queue grows, and the worker then
+//! proposes the whole queue as one batch.
 //!
 //! The wait is bounded by a multiple of the time that the proposals took to process. So it persists only while that
 //! work takes a large share of the worker's time, and a slow link or group cannot prolong it.
@@ -18,8 +18,8 @@ const WAIT_NANOS_MAX: u64 = 30_000_000;
 #[derive(Debug, Default)]
 pub(super) struct Convoy {
     groups: usize,
-    /// The replica and index of the last proposal. Messages and writes keep their order, so the last proposal stands
-    /// for all proposals.
+    /// The replica and index of the last proposal. Messages and writes keep their order, so waiting for the last
+    /// proposal amounts to waiting for all of them.
     last: Option<(SlotRef, Index)>,
     until: Option<Time>,
 }

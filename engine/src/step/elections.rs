@@ -27,7 +27,7 @@ const ELECTIONS_MAX: usize = 512;
 const PERMITS_PER_TIMEOUT: u64 = 4;
 /// One in this many permits goes to a replica without a waiting request, if such a replica is queued.
 const TURNS: u32 = 4;
-/// The campaigns in a row after which a replica is deferred. Split votes rarely take as many.
+/// The campaigns in a row after which a replica is deferred. Split votes rarely cause that many failures in a row.
 const CAMPAIGNS_MAX: u8 = 3;
 /// The most queue entries that a round examines.
 const EXAMINED_PER_ROUND: usize = 1024;
@@ -37,7 +37,8 @@ pub(super) struct Elections {
     urgent: VecDeque<SlotRef>,
     waiting: VecDeque<SlotRef>,
     deferred: VecDeque<SlotRef>,
-    /// The latest version of the suspicions, and how many entries at the front of `deferred` predate it.
+    /// The latest version of the table of suspected hosts, and how many entries at the front of `deferred` were queued
+    /// before that version.
     suspicions: u64,
     outdated: usize,
     /// The permits given so far. Wraps.
@@ -73,7 +74,8 @@ impl Elections {
         }
         let has_quorum = may_reach_quorum(peers, replica);
         if !has_quorum {
-            // The replica's failed campaigns will mean nothing once its quorum is back.
+            // Reset the count of failed campaigns, so that they do not lower the replica's priority once its quorum is
+            // reachable again.
             replica.flow.forget_campaigns();
         }
         let (wanted, queue) = if !has_quorum || replica.flow.campaigns() >= CAMPAIGNS_MAX {

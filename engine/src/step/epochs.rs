@@ -1,7 +1,7 @@
 //! Handles messages from another *history* of a group: another epoch, which each import starts, or another origin.
 //!
-//! Invariants: such a message reaches no core. A replica changes its history only while it has no members and hence no
-//! log, and records the new history before it writes or promises anything in it.
+//! Invariants: such a message reaches no core. A replica changes its epoch or origin only while it has no members and
+//! hence no log, and records the new values before it writes or promises anything under them.
 
 use crate::events::ReplicaEvent;
 use crate::step::StepWorker;
@@ -11,10 +11,12 @@ use longboat_transport::wire::{OriginNotice, StoppedReplica};
 use std::sync::Arc;
 
 impl StepWorker {
-    /// Handles a message whose history is not exactly the replica's. Returns whether to step it anyway.
+    /// Handles a message whose epoch and fingerprint (its *history*) differ from the replica's. Returns whether to step
+    /// it anyway.
     ///
-    /// A joining replica cannot know its group's history, so it adopts the history of the members that contact it. The
-    /// history is fixed once a snapshot brings it members. It keeps its term and vote, which only restrict it.
+    /// A joining replica cannot know its group's epoch and fingerprint, so it adopts those of the members that contact
+    /// it. They are fixed once a snapshot has told the replica who the members are. The replica keeps its term and
+    /// vote, which is safe because they only restrict what it may do.
     pub(super) fn on_other_history(
         &mut self,
         now: Time,

@@ -1,10 +1,11 @@
 //! Moves a step worker's leaders to other hosts at a bounded rate: because this host is not fit, or to balance leaders.
 //!
 //! A *pass* visits every replica once. On a host that sheds its leaders, a pass offers each leadership to the
-//! successors in turn, and is repeated while leaders remain. For balancing, a pass offers leaders until the plan is
-//! met.
+//! successors in turn, and is repeated while leaders remain. For balancing, a pass transfers leaders until the planned
+//! number for each peer has been moved.
 //!
-//! Invariants: a pass wakes only the groups that it tries to move. Without a reason there is no pass and no deadline.
+//! Invariants: a pass wakes only the groups that it tries to move. While no leaders need to move, there is no pass and
+//! no timer.
 
 use crate::replica::Replica;
 use crate::state::HostShared;
@@ -28,7 +29,8 @@ const ATTEMPTS_MAX: usize = 64;
 /// A worker's part in moving leaders.
 #[derive(Default)]
 pub(super) struct Handover {
-    /// The host's request that this worker acts on, and the health that its replicas know.
+    /// The number of the host's latest request to move leaders that this worker has seen, and the host health that the
+    /// worker's replicas were last told.
     request: u64,
     health: HostHealth,
     leaders: usize,
@@ -62,7 +64,7 @@ struct Attempt {
 /// The peers to which a host in its current health gives leaders.
 struct Targets {
     fit: Vec<HostId>,
-    /// The peers that take a leader only if its group has no fit host.
+    /// The peers that receive a group's leadership only if the group has no successor on a fit host.
     reluctant: Vec<HostId>,
 }
 
@@ -72,7 +74,8 @@ impl Targets {
         let mut fit = host.peers_with(HostHealth::is_fit);
         let mut reluctant = host.peers_with(|peer| must_leave && peer.willingness() == Willingness::Reluctant);
         if own == HostHealth::Unfit(HealthCause::DiskStalled) {
-            // Hosts that share storage stall together, but do not notice at the same moment.
+            // Skip peers with an overdue write: hosts that share storage stall together, but do not all notice at the
+            // same moment.
             for hosts in [&mut fit, &mut reluctant] {
                 hosts.retain(|peer| !host.peers.has_overdue_write(*peer));
             }

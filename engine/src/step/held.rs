@@ -1,6 +1,7 @@
-//! The replicas of a step worker whose commands wait for the end of a [hold](crate::state::flow::holds).
+//! The replicas of a step worker whose commands are paused by a backup's [hold](crate::state::flow::holds).
 //!
-//! Invariant: a held replica is drained again in the first round after the host's holds have changed or ended.
+//! Invariant: the client queue of such a replica is drained again in the first round after the host's holds have
+//! changed or ended.
 
 use crate::util::SlotRef;
 use longboat_raft::Time;

@@ -22,7 +22,8 @@ const STOP_PASSES_MAX: usize = 64;
 impl StepWorker {
     /// Stops a replica gracefully: seals its accepted entries, and allows a restart once they are durable.
     pub(super) fn stop(&mut self, now: Time, slot: u32, queued: &RequestError, under_way: &RequestError) {
-        // Ready handling must not propose queued requests, since nothing may enter the log after it.
+        // Fail the queued requests first, so that this last ready handling does not propose them. Nothing may enter the
+        // log after it.
         self.table.replica(slot).fail_queued(queued);
         self.handle_ready(now, slot);
         // Ready handling may append a waiting membership change after the entries that it sealed. The stopped state

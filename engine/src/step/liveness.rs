@@ -107,7 +107,8 @@ impl StepWorker {
         match news {
             PeerEvent::Suspected(host) => {
                 for (side, why) in [(Side::Followed, WakeReason::Suspected(host)), (Side::Led, WakeReason::Member)] {
-                    // Replicas with a longer timeout get a later event, and must not delay the others.
+                    // Wake only the replicas whose own election timeout has passed. Those with a longer timeout get a
+                    // later event, and must not delay the others.
                     let slots = self.wakeups.index.slots(host, side, u64::MAX);
                     self.wake_later(slots.filter(|slot| self.suspects(*slot, host)).collect(), why);
                 }
@@ -290,7 +291,8 @@ impl StepWorker {
         let fresh = match replica.liveness_entry(&self.host.peers) {
             Ok(fresh) => fresh,
             Err(UnknownHost) => {
-                // A mismatch with that member could never be detected.
+                // Wake the replica: without knowing the member's host, the heartbeat checksums could never reveal a
+                // disagreement with that member.
                 replica.core.wake(now);
                 self.table.activate(slot);
                 None

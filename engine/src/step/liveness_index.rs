@@ -55,7 +55,8 @@ impl LivenessIndex {
         for (host, role) in &quiesced.roles {
             let slots = self.by_host.get_mut(host).expect("the host is indexed");
             let list = slots.list(quiesced.group, *role);
-            // From the back: a new leader's entry changes with each member that answers.
+            // Search from the back, where recently added slots are: a new leader is re-indexed each time that a member
+            // answers.
             let at = list.iter().rposition(|s| *s == slot).expect("the slot is indexed");
             list.swap_remove(at);
             // Keeps an idle host's index proportional to its contents.

@@ -1,7 +1,8 @@
-//! Steps received frames into a worker's replicas.
+//! Delivers the messages in received frames to the Raft cores of a worker's replicas.
 //!
 //! Invariants: a round steps control frames before bulk frames, and some of each. A message reaches a core only if its
-//! group, history, recipient and sending host match. A frame counts against the mailbox bound until it is stepped.
+//! group, epoch, origin, recipient and sending host match. A frame counts against the mailbox bound until it is
+//! stepped.
 
 use crate::config::ROUND_NANOS_MAX;
 use crate::group::GroupShared;
@@ -97,7 +98,7 @@ impl StepWorker {
             for (slot, incoming) in slots.iter_mut().zip(decoded.clone()) {
                 (*slot, count) = (self.table.find(incoming.group), count + 1);
             }
-            // No replica has the highest slot.
+            // `u32::MAX` stands for an unknown group, since no replica has that slot.
             self.table.prefetch(slots[..count].iter().map(|slot| slot.unwrap_or(u32::MAX)));
             for (&slot, incoming) in slots.iter().zip(decoded) {
                 // Snapshot messages are valid only from the snapshot receiver, once the files are durable.
@@ -179,7 +180,8 @@ impl StepWorker {
             {
                 return;
             }
-            // A campaign would only depose the leader, which cannot know what this host reaches.
+            // Decline the leader transfer if this replica cannot reach a quorum, since its campaign would only depose
+            // the leader. The leader cannot know which hosts this host reaches.
             Body::TimeoutNow if !replica.could_be_elected(&self.host.peers) => {
                 replica.core.set_willingness(Willingness::Unwilling);
                 let stepped = replica.core.step(now, message);

@@ -258,7 +258,8 @@ impl StepWorker {
     fn run_commands(&mut self, now: Time) {
         for command in self.inbox().take_commands() {
             match command {
-                // Queued behind 100,000 starts, the request would time out and report a busy worker as stalled.
+                // Answer a summary request at once. Queued behind 100,000 starts, it would time out and report a busy
+                // worker as stalled.
                 Command::Summarize(..) => self.run_command(now, command),
                 _ => self.commands.push_back(command),
             }
@@ -370,7 +371,8 @@ impl StepWorker {
     }
 
     fn handle_ready(&mut self, now: Time, slot: u32) {
-        // Taken, so that a panic drops the half-handled output instead of leaving it to the next replica.
+        // Take the buffer out of the worker, so that a panic drops the half-handled output instead of leaving it to the
+        // next replica.
         let mut out = self.out.take().unwrap_or_default();
         let replica = self.table.replica(slot);
         let again = replica.handle_ready(&mut self.cx, now, &mut out);

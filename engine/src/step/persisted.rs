@@ -1,4 +1,5 @@
-//! Completes a step worker's durable batches: cores get their tokens, and operations that waited for the disk continue.
+//! Completes a step worker's durable batches: tells the cores that their writes are persisted, and continues the
+//! operations that waited for the disk.
 
 use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;

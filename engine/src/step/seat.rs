@@ -1,4 +1,5 @@
-//! Begins or stops a replica that has waited for its seat. See `group/seat.rs`.
+//! Activates or stops a replica that has waited for its seat (the catalog's permission to create it). See
+//! `group/seat.rs`.
 
 use crate::step::StepWorker;
 use longboat_logdb::SnapshotRecord;
@@ -9,7 +10,7 @@ impl StepWorker {
     /// Performs the steps that the start of an unseated replica has skipped.
     pub(super) fn seat(&mut self, slot: u32, snapshot: Option<SnapshotRecord>) {
         self.table.seat(slot);
-        // The replica's peers may have been told that it is not running.
+        // Count this as a start, which invalidates any notice that has told the replica's peers that it is not running.
         self.host.peers.count_start();
         let replica = self.table.replica(slot);
         let recover = snapshot.as_ref().map(|record| record.meta.clone());

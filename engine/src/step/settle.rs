@@ -10,18 +10,20 @@ use crate::util::SlotRef;
 use longboat_raft::Time;
 use std::collections::VecDeque;
 
-/// How long a replica's apply work is waited for. Anything slower is noticed by its next ready handling.
+/// How long a replica's apply work is waited for. If the work takes longer, the replica's next ready handling frees its
+/// memory.
 const APPLY_WAIT_NANOS: u64 = 20_000_000;
 
 /// The replicas that have handed work to apply and when, oldest first.
 pub(super) type Applying = VecDeque<(SlotRef, Time)>;
 
 impl StepWorker {
-    /// Settles the replicas whose work has been applied.
+    /// Frees the finished requests and entries of the replicas whose work has been applied.
     pub(super) fn settle_applied(&mut self, now: Time) {
         let waiting = self.applying.len();
         while let Some(&(at, since)) = self.applying.front() {
-            // Not before the first, which may not be applied yet.
+            // Start prefetching only at the second replica, because the loop ends at once if the first replica's work
+            // is not applied yet.
             if (waiting - self.applying.len()) % PREFETCH_AHEAD == 1 {
                 self.table.prefetch_again(self.applying.iter().take(PREFETCH_AHEAD).map(|(at, _)| at.slot), waiting);
             }

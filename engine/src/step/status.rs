@@ -50,11 +50,13 @@ pub(super) struct HealthCheck {
     /// At least one replica has a problem, whether or not the problem has lasted.
     found_any: bool,
     counts: ProblemCounts,
-    /// For each problem, the repeats and slot of the replica that has had it for the shortest time.
+    /// For each problem, an example replica: the one that has had the problem for the shortest time, given as its
+    /// `repeats` count and its slot.
     examples: [Option<(u8, u32)>; Problem::ALL.len()],
 }
 
-/// For each leader that a check has found with a lagging voter: its [slowest](Replica::slowest_voter), and since when.
+/// For each leader with a lagging voter: the position of its [slowest](Replica::slowest_voter) voter, and when a check
+/// first saw that position.
 #[derive(Default)]
 pub(super) struct Laggards(AHashMap<GroupId, ((Term, Index), Time)>);
 

@@ -40,7 +40,7 @@ struct Slot {
 }
 
 impl Slot {
-    /// Generations have 24 bits, as in the route of a replica's ready flags.
+    /// Generations have 24 bits, because that is how many a replica's ready flags store.
     fn next_generation(&mut self) {
         self.generation = (self.generation + 1) & 0xFF_FFFF;
     }

@@ -40,8 +40,8 @@ impl Teardown {
 
     /// Continues a stop whose last batch is durable.
     pub(super) fn stop_durable(&mut self, cx: &mut StepContext, state: Box<GroupState>) {
-        // Filtered first: a handle held across `finish_stop` would be the last, and drop the state machine on this
-        // thread.
+        // Keep the handle only if the storage is still open. Otherwise it would become the last handle during
+        // `finish_stop`, and drop the state machine on this thread.
         let Some(shared) = cx.io.host.group(state.group).filter(|s| s.machine.holds_storage()) else {
             return self.finish_stop(cx, *state);
         };
@@ -68,7 +68,7 @@ impl Teardown {
             }
         }
         cx.io.host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::Stopped });
-        // The replica's deletion was refused if its state machine was stalled.
+        // Retry a pending deletion of the replica, which was refused earlier if its state machine was stalled.
         let host = &cx.io.host;
         let is_deleted =
             host.factories.record_of(group, replica).is_some_and(|managed| managed.deleting == Some(epoch));

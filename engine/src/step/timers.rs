@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 /// The most expired deadlines handled in one round.
 const EXPIRED_PER_ROUND: usize = 1024;
-/// The interval between timers that may wait, in nanoseconds: 8,000 a second take a few percent of a core.
+/// The interval between two rate-limited timers, in nanoseconds. Firing 8,000 a second takes a few percent of a core.
 const PACE_NANOS: u64 = 125_000;
 /// The unused time that the rate-limited timers may catch up on, in nanoseconds: a burst of 256.
 const BURST_NANOS: u64 = 256 * PACE_NANOS;
@@ -27,7 +27,7 @@ pub(super) struct Timers {
     /// Replicas that wait to probe for a lost message, and replicas that wait to quiesce, which is less urgent.
     probes: VecDeque<SlotRef>,
     idle: VecDeque<SlotRef>,
-    /// The time up to which the rate has been used.
+    /// The rate limiter's clock, which each rate-limited timer advances by `PACE_NANOS`.
     paced_until: Time,
 }
 
@@ -110,7 +110,8 @@ impl StepWorker {
                 return self.table.activate(slot);
             }
         }
-        // A deadline that is still past was postponed by the backlog.
+        // If the deadline is still in the past, the core has postponed its timeout because received messages are
+        // waiting to be processed.
         let deadline = Some(replica.deadline()).filter(|&at| at > now);
         let postponed = now.plus_nanos(backlog.min(replica.heartbeat_nanos() / 2));
         self.timers.wheel.schedule(slot, deadline.unwrap_or(postponed));

@@ -47,7 +47,7 @@ const QUEUE: u32 = 1;
 const OTHER: u32 = 2;
 const AT: SlotRef = SlotRef { slot: 5, generation: 3 };
 
-/// A command that counts its drop.
+/// A command that increments a counter when it is dropped.
 pub struct Command(u32, Arc<AtomicU32>);
 
 impl Drop for Command {
@@ -155,7 +155,8 @@ fn requests_are_taken_once_and_in_order() {
     in_order(&model.ended.lock().unwrap().iter().map(|e| e.0).collect::<Vec<_>>(), 3);
 }
 
-/// A ready reason without a queue is recorded only in its flag bit.
+/// A reason for waking a replica that has no queue entry is recorded only in its flag bit, so that bit must not be
+/// lost.
 fn no_reason_is_lost() {
     let model = Model::new();
     let mut others = clients(&model, 1);

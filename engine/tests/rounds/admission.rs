@@ -140,7 +140,7 @@ fn requests_that_wait_for_a_leader_are_not_limited() {
     assert_eq!(host.overload(3_000, || read(&group)), 0);
 }
 
-/// The save holds the state machine until the test runs its job.
+/// The save keeps the state machine from applying commands until the test runs the save's job.
 #[test]
 fn a_save_at_half_load_causes_no_refusal() {
     for (save_ms, per_milli) in [(3_000, 1), (900, 8)] {

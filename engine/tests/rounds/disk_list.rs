@@ -59,7 +59,7 @@ impl DiskList {
         Self { storage: Arc::clone(storage) }
     }
 
-    /// What starts a replica on this storage, with the default settings.
+    /// The `StartSpec` of a replica on this storage, with the default settings.
     pub fn spec(group: GroupId, replica: u64, start: Start, storage: &Storage) -> StartSpec {
         spec(ReplicaConfig { group, ..SingleHost::config(replica) }, start, OnDisk(Self::on(storage)))
     }

@@ -57,7 +57,8 @@ fn an_absence_shorter_than_a_groups_timeout_changes_nothing_in_it() {
     for quiesce_after_ms in [60_000, 100] {
         let (mut cluster, replicas) = slow_groups(quiesce_after_ms);
         let before = leaders(&replicas);
-        // The absences must not add up.
+        // Isolate the host twice. Each absence is shorter than the election timeout, and their durations must not be
+        // added together.
         for _ in 0..2 {
             cluster.wires.isolate(1);
             cluster.pass(SLOW_MS * 7 / 10);
@@ -104,7 +105,8 @@ fn propose(replica: &GroupShared) {
 fn elect(cluster: &mut ThreeHosts, groups: Range<u64>, voters: &[u64], has_requests: bool) -> u64 {
     let replicas = start(cluster, 1, groups.clone(), voters, one_second);
     replicas.iter().filter(|_| has_requests).for_each(|replica| propose(replica));
-    // Without a pre-vote the replica does not start early, and it never times out.
+    // Keep host 2's replicas from campaigning: without pre-vote they do not campaign early after their start, and their
+    // election timeout never passes.
     start(cluster, 2, groups, voters, |config| {
         (config.election_timeout_nanos, config.pre_vote) = (600_000 * MILLI, false);
     });
@@ -125,7 +127,8 @@ fn groups_that_lost_their_quorum_with_three_hosts_delay_no_election() {
     assert!(millis < 1300, "{millis} ms is longer than the first timeout");
 }
 
-/// The hosts are up, so nothing shows that these campaigns are futile.
+/// The other members' hosts are up, so failure detection cannot tell that the campaigns of the groups without a quorum
+/// will fail.
 #[test]
 fn groups_whose_members_do_not_answer_starve_no_election() {
     let mut cluster = cluster(3);

@@ -56,7 +56,7 @@ pub fn data_disk(seed: u64) -> SimDisk {
     disk
 }
 
-/// Proposes commands, and returns the request of the first command.
+/// Proposes commands, and returns the pending result of the first command.
 #[track_caller]
 pub fn submit<S: Machine>(
     group: &GroupShared,

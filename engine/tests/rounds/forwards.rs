@@ -78,7 +78,8 @@ fn end<T: std::fmt::Debug + Send + 'static>(pending: Pending<T>) -> Result<Resul
     pending.wait_timeout(Duration::ZERO)
 }
 
-/// Rewrites a frame's answers to cover all command numbers, since each start of a replica begins at a random number.
+/// Rewrites the `ForwardsClosed` answers in a frame to cover every command's sequence number, since each start of a
+/// replica numbers its commands from a random value.
 fn of_all_commands(frame: &Frame) -> Frame {
     let mut builder = FrameBuilder::new();
     for incoming in wire::messages(frame.bytes.clone()) {
@@ -154,7 +155,8 @@ fn an_answer_to_an_earlier_incarnation_ends_nothing() {
     setup.three.until("the previous leader", |three| three.one(before.1.0).shared.leader() == Some(before));
     setup.three.pass(2 * ELECTION_MS);
     assert_eq!(setup.term(), before);
-    // The new incarnation's first proposal is in the leader's log, and may have a number that the answer covers.
+    // The new incarnation's first proposal is in the leader's log, and its sequence number may be in the range that the
+    // old answer covers.
     setup.three.wires.filter(|frame| (!frame.has(has_entries)).then_some(frame));
     let second = setup.propose(8);
     setup.three.pass(5);

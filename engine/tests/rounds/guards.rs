@@ -306,7 +306,7 @@ fn snapshots_that_free_most_are_saved_first_and_one_by_one() {
     let config = |group| ReplicaConfig { snapshot_entries: 10, ..SingleHost::config_of(group) };
     let groups = [1, 2, 3].map(|group| single.start_machine(config(group), voters(1), List::default()));
     single.pass(300);
-    // Group 1 is due first. Of the others, group 3 would free more log.
+    // Group 1's snapshot is due first. Of the others, group 3 would free more log.
     for (shared, count) in groups.iter().zip([20u64, 40, 80]) {
         drop(submit::<List>(shared, 0..count, single.after(10_000)));
         single.pass(5);

@@ -334,7 +334,7 @@ fn leader_wakes_for_a_member_that_started_while_it_quiesced() {
     tell(&mut lone, gone(epoch, 7, 5));
     let said = run_with_heartbeats(&mut lone, 6, 300);
     assert!(!is_quiesced(&lone) || asks(&said), "the leader would never contact the learner");
-    // Repeat in reverse order: the heartbeat overtakes the notice.
+    // Repeat in reverse order: the host heartbeat that reports a replica start arrives before the older stop notice.
     tell(&mut lone, gone(epoch, 7, 6));
     assert!(
         !asks(&run_with_heartbeats(&mut lone, 6, 300)) && is_quiesced(&lone),

@@ -15,7 +15,7 @@ const STALLED: HostHealth = HostHealth::Degraded(HealthCause::SnapshotsStalled);
 /// Blocks each call until the senders of `release` are dropped.
 #[derive(Clone, Debug)]
 struct Gate {
-    /// Holds a message while the disk works.
+    /// The disk works while this channel contains a message, and calls block while it is empty.
     works: Receiver<()>,
     entered: Sender<()>,
     release: Receiver<()>,
@@ -42,7 +42,7 @@ struct Directory {
 }
 
 impl Directory {
-    /// Puts the snapshots of the hosts that start next behind a gate.
+    /// Routes the snapshot file calls of the hosts that start from now on through a `Gate`, which can block them.
     fn new(three: &mut ThreeHosts) -> Self {
         let [works, entered, release] = [(); 3].map(|()| unbounded());
         let gate = Gate { works: works.1, entered: entered.0, release: release.1, workers: thread::current().id() };
@@ -77,7 +77,8 @@ fn health(three: &mut ThreeHosts, observer: u64, id: u64) -> HostHealth {
     three.one(observer).host.shared.health_of(HostId(id))
 }
 
-/// The other follower waits for the send permit, or for the view of an on-disk state machine.
+/// While the transfer to one follower hangs, a second follower waits for the send permit, or for the view of an on-disk
+/// state machine.
 #[test]
 fn a_receiver_reports_the_stall_and_its_transfer_makes_way() {
     [true, false].into_iter().for_each(transfer_to_a_hung_directory);

@@ -318,8 +318,8 @@ impl Simulation {
         for id in 1..=hosts {
             let at = id as usize - 1;
             let counted = self.three.one(id).shared.published.counters.saved.load(Ordering::Relaxed);
-            // An on-disk state machine also replaces a snapshot that it has received, whether before or after its
-            // start.
+            // The counter may exceed the reported saves: an on-disk state machine also saves a snapshot to replace each
+            // one that it has received, before or after its latest start.
             let installed = self.three.one(id).shared.published.counters.installed.load(Ordering::Relaxed);
             let (reported, replaced) =
                 (self.incarnations[at].saved, if self.three.in_memory { 0 } else { installed + 1 });

@@ -19,7 +19,8 @@ const OWNERS: &[(&str, &str)] = &[
 ];
 
 fn rank(module: &str) -> Option<usize> {
-    // The host owns the replicas' handles and the mailboxes, commands carry handles, and a handle refers to its host.
+    // `group`, `mailbox` and `state` count as one layer because they refer to each other: the host owns the replicas'
+    // handles and the mailboxes, commands carry handles, and a handle refers to its host.
     let module = if ["group", "mailbox"].contains(&module) { "state" } else { module };
     LAYERS.iter().position(|layer| *layer == module)
 }

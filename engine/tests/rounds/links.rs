@@ -22,7 +22,7 @@ const QUEUE_BYTES: usize = 160 * RATE;
 /// The bulk lane from host 1 to host 3.
 #[derive(Default)]
 struct Link {
-    /// Each frame with the value of `accepted` after it.
+    /// Each queued frame, with the total bytes that the link had accepted once the frame was added.
     queue: VecDeque<(usize, Frame)>,
     accepted: usize,
     carried: usize,

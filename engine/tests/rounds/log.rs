@@ -55,7 +55,8 @@ fn entries_are_read_in_parts_within_their_limits() {
     assert_eq!(refused, Err(RequestError::LogRange { first: Index(1), last }));
 }
 
-/// The first response may have been lost, or a periodic export may find an idle group unchanged.
+/// An export may be repeated at the same index, because the first response was lost or because a periodic export finds
+/// an idle group unchanged.
 #[test]
 fn repeated_export_succeeds_if_the_existing_one_is_intact() {
     let mut led = SoleLeader::new(|_| {});

@@ -150,7 +150,8 @@ fn follower_pauses_appends_while_the_journal_is_far_over_its_limit() {
     assert!(append(&mut single, 3, false).contains(&accepted(3)), "appends must resume when the pressure ends");
 }
 
-/// One group with a leader, and sixteen without. Each could queue as much as the whole host may.
+/// One group with a leader, and sixteen without. Each group's own queue limit equals the memory limit of the whole
+/// host.
 struct Leaderless {
     single: SingleHost,
     led: Arc<GroupShared>,
@@ -240,7 +241,8 @@ fn queues_of_groups_with_leaders_are_bounded_too() {
     assert!(host.fill(100_000, false).abs_diff(2 * Leaderless::BYTES_MAX) <= 100_000);
 }
 
-/// The leader hears nothing, so the follower would keep a copy of each proposal for the next leader.
+/// No forwarded proposal reaches the leader, so without a limit the follower would keep a copy of each one for the next
+/// leader.
 #[test]
 fn copies_of_forwarded_proposals_stay_within_the_hosts_limit() {
     const BYTES_MAX: u64 = 1 << 20;

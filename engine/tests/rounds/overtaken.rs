@@ -11,7 +11,8 @@ use longboat_rsm::{Completion, Pending, RequestError};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The replica led, was partitioned with many uncommitted entries, and led again after another leader truncated them.
+/// The replica was leader, was partitioned with many uncommitted entries, and became leader again after another leader
+/// had truncated those entries.
 #[test]
 fn command_covered_by_a_snapshot_is_not_reported_dropped() {
     let mut tracker = Tracker::default();

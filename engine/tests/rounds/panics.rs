@@ -73,7 +73,7 @@ impl StateMachine for Brittle {
     }
 }
 
-/// The client sees the panic, and may retry the whole batch.
+/// No command of the batch may be queued, because the client sees the panic and may retry the whole batch.
 #[test]
 fn batch_with_a_command_that_panics_in_encode_queues_nothing() {
     let mut single = SingleHost::temporary();

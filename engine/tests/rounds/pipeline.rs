@@ -99,7 +99,8 @@ fn request_during_another_save_is_ignored() {
     assert!(matches!(outcome(third), Ok(SnapshotOutcome::Saved { index: later }) if later > index));
 }
 
-/// One state machine is saved from a view while applies continue. The other is blocked by its save.
+/// The host closes during two saves. One state machine is saved from a view while applies continue. The other is
+/// blocked by its save.
 #[test]
 fn host_closed_during_saves_is_freed() {
     let mut single = SingleHost::temporary();
@@ -118,8 +119,8 @@ fn host_closed_during_saves_is_freed() {
     assert_eq!(asked.map(outcome), [Err(RequestError::Stopped), Err(RequestError::Stopped)]);
 }
 
-/// The log is compacted during a joint configuration. A member that joins then gets both halves from the snapshot, and
-/// leaves the joint configuration with the others.
+/// The log is compacted during a joint configuration. A member that joins then gets both the old and the new voter set
+/// from the snapshot, and leaves the joint configuration with the others.
 #[test]
 fn a_joint_configuration_comes_with_a_snapshot() {
     let (mut three, _) = led(1);
@@ -215,7 +216,8 @@ fn all_workers_are_woken_when_the_unsynced_budget_frees_up() {
     assert!(host.mailboxes.step(1).notifier.take(), "the other worker was not woken");
 }
 
-/// A replica may outlive any number of members, and may not know the current leader.
+/// Over its lifetime a replica may hear from any number of senders that it does not know as members, and the next such
+/// sender may be the current leader.
 #[test]
 fn replica_accepts_a_new_sender_after_many_unknown_ones() {
     let mut single = SingleHost::temporary();

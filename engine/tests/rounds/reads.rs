@@ -37,7 +37,7 @@ fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
     assert_eq!(read, Ok(vec![0]));
 }
 
-/// All the requests were on one connection that broke.
+/// The read index requests are all lost together, as when their connection breaks.
 #[test]
 fn reads_lost_together_are_retried_promptly() {
     const READS: u64 = 6;

@@ -23,7 +23,7 @@ const BUSY: u8 = 2;
 const UNANSWERED: u8 = 4;
 const PROBE: CallKind = CallKind::Request { service: 8, timeout_nanos: 0 };
 
-/// A host that passes the requests that have their turn to the test.
+/// A host that passes each incoming request to the test once flow control lets the request begin.
 pub(crate) struct Server {
     pub(crate) single: SingleHost,
     pub(crate) begun: Arc<Mutex<Vec<Request>>>,
@@ -31,7 +31,7 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn with_requests(count: u64, timeout_nanos: u64) -> Self {
-        // The unsent replies that wait for the link may take twice this limit.
+        // The unsent replies that wait for the link may use up to twice this memory limit.
         let config = EngineConfig { log_memory_bytes_max: 128 << 20, ..SingleHost::engine() };
         let (mut single, begun) = (SingleHost::temporary_with(config), Arc::<Mutex<Vec<Request>>>::default());
         single.connect(PEER, StoreId(2));
@@ -142,7 +142,7 @@ fn an_attempt_outlasts_its_timeout_until_a_probe_finds_it_lost_or_its_limit_pass
 
     let probe = next_probe(&mut server, 2000);
     assert_eq!((poll(&mut slow), probe.payload), (timed_out.clone(), numbers(&[3])));
-    // A refusal lists no calls.
+    // A refused probe lists no calls as still running, so the probed call is treated as lost.
     reply(&mut server, probe.id, NO_SERVICE, Bytes::new());
     assert_eq!(poll(&mut unlisted), timed_out);
 }

@@ -30,7 +30,7 @@ impl Endpoint {
         Self { server, calls, links, clients: Vec::new() }
     }
 
-    /// Connects a client, and waits until the host has its reads.
+    /// Connects a client that sends `reads` read requests, and waits until the host has received them.
     fn connect(&mut self, reads: u64) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -86,7 +86,8 @@ fn replies_that_are_larger_than_expected_stay_within_the_limit_and_delay_no_smal
 fn the_clients_share_the_room_for_large_replies_and_unanswered_reads_give_theirs_up() {
     let mut endpoint = Endpoint::new();
     (0..16).for_each(|_| endpoint.connect(256));
-    // The replies to the first reads are beyond the limit. They are discarded, but show what to expect.
+    // The replies to the first reads are beyond the limit. They are discarded, but they teach the host what size of
+    // reply to expect.
     answer(endpoint.pass(0), 16 * MIB);
     let mut served = std::collections::BTreeSet::new();
     for _ in 0..16 {

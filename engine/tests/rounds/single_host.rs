@@ -34,7 +34,7 @@ impl Clock for TestClock {
     }
 }
 
-/// A job pool that the test steps. It also holds the pool's responses about stalled jobs.
+/// A job pool that the test steps. The test also sets what the pool reports about stalled jobs.
 #[derive(Default)]
 pub struct Jobs(Mutex<Vec<Box<dyn Job>>>, Mutex<Option<Replaced>>, AtomicBool);
 
@@ -306,7 +306,7 @@ impl SingleHost {
         }
     }
 
-    /// Alternates `rounds` times between `millis` milliseconds of the workers and all jobs.
+    /// Repeats `rounds` times: runs the workers for `millis` milliseconds, then runs all pool jobs.
     pub fn pass_with_jobs(&mut self, rounds: u64, millis: u64) {
         for _ in 0..rounds {
             self.pass(millis);

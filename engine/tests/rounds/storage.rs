@@ -48,7 +48,7 @@ fn start_with_another(
 #[test]
 fn storage_that_can_not_be_opened_when_its_replica_joins_is_not_trusted_later() {
     let (mut single, storage) = (SingleHost::temporary(), Storage::default());
-    // An earlier replica with an unknown history is still using the storage.
+    // An earlier replica is still using the storage, which holds commands of unknown origin.
     (storage.lock().open, storage.lock().applied) = (true, 50);
     join_with_another(&single, &storage);
     single.listen(5);

@@ -93,7 +93,7 @@ fn imported_member_is_trusted_from_one_store() {
     assert_eq!(term(&single), Term(6));
 }
 
-/// The member's host lost its directory after disconnecting, and got a new directory for the import.
+/// The member's host lost its data directory after disconnecting, and the import was then stored in a new directory.
 #[test]
 fn an_imported_member_is_not_bound_to_a_store_that_its_host_had_once() {
     let mut single = SingleHost::temporary();
@@ -303,7 +303,7 @@ fn a_host_that_was_rolled_back_serves_no_more() {
     assert!(SingleHost::try_open(dir.path()).is_none(), "the rolled-back directory was reopened");
 }
 
-/// A notice for the lost store may still be under way when the host returns with an empty directory.
+/// A notice that bans a host's lost store may still be in transit when that host restarts with an empty data directory.
 #[test]
 fn a_ban_stops_only_the_store_that_it_names() {
     let mut single = SingleHost::temporary();

@@ -203,7 +203,7 @@ fn received_snapshot_leaves_disk_space_for_the_log() {
     three.until_values(2, 0..300);
 }
 
-/// If the transfer were begun, every attempt would write half of the snapshot and fail.
+/// A snapshot that does not fit must be refused at the start. Otherwise every attempt would write half of it and fail.
 #[test]
 fn a_snapshot_that_does_not_fit_is_not_begun() {
     let mut three = simulated();

@@ -1,4 +1,4 @@
-//! The switch for sync pacing.
+//! Tests the `sync_pacing` setting, which lets the log writer pause between slow syncs.
 
 use crate::list::List;
 use crate::single_host::{MILLI, SingleHost, voters};
@@ -7,7 +7,7 @@ use longboat_io::Clock;
 use longboat_raft::Time;
 use std::sync::atomic::Ordering;
 
-/// The pauses that the log writer asks for in eight small syncs of two groups, each of which takes 18 ms.
+/// Counts the pauses that the log writer asks for during eight small syncs for two groups. Each sync takes 18 ms.
 fn pauses(sync_pacing: bool) -> usize {
     let mut single = SingleHost::temporary_with(EngineConfig { sync_pacing, ..SingleHost::engine() });
     let groups = [1, 2].map(|group| single.start_machine(SingleHost::config_of(group), voters(1), List::default()));

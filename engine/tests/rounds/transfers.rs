@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tempfile::TempDir;
 
-/// A leader whose state takes several chunks, and whose log is compacted through its snapshot.
+/// A leader whose snapshot spans several chunks, and whose log is compacted through that snapshot.
 pub fn led(others: u64) -> (ThreeHosts, Index) {
     let mut three = ThreeHosts::new(others, |_| {});
     three.put(0..300);
@@ -56,7 +56,8 @@ pub fn hold_chunks(three: &ThreeHosts, from: usize) -> Arc<Mutex<Vec<Frame>>> {
     three.wires.hold(move |frame| decoded(frame).is_some() && count.fetch_add(1, Ordering::Relaxed) >= from)
 }
 
-/// A transfer to replica 2 that is held after its first chunk, and the held frames.
+/// A transfer to replica 2 in which the network withholds every chunk after the first. Also returns the withheld
+/// frames.
 pub fn in_mid_transfer() -> (ThreeHosts, Arc<Mutex<Vec<Frame>>>) {
     let (mut three, _) = led(1);
     let held = hold_chunks(&three, 1);
@@ -440,7 +441,7 @@ fn requests_time_out_while_the_disk_is_stalled() {
     three.until_values(2, 0..300);
 }
 
-/// Nothing is applied meanwhile, so no other snapshot becomes due.
+/// No entry is applied after the snapshot is corrupted, so only the corruption can trigger a new snapshot.
 #[test]
 fn corrupt_snapshot_is_replaced_before_it_is_sent() {
     let mut three = ThreeHosts::down(2, |_| {});

@@ -76,7 +76,7 @@ fn storage_that_is_ahead_of_a_check_is_not_compared() {
     let pending = compare(&mut three, leader, 5000);
     three.put_on(leader, 100..200);
     three.until_values(third, 0..200);
-    // After the restart, the log is handed out again from its start.
+    // After the restart, the log is replayed from its start, over storage that is already past the check.
     three.restart(third, |storage| storage);
     three.pass(50);
     three.wires.open();

@@ -6,8 +6,10 @@
 //!
 //! Invariants:
 //! - The snapshot file is the point of no return. Without the file, a start repeats the replay. With the file, a start
-//!   only writes the journal records again. Orphan removal spares the file until those records are durable.
-//! - Once an accepted order has ended a replica's epoch, the replica never runs in that epoch again.
+//!   only writes the journal records again. The cleanup of orphaned snapshots does not delete the file while those
+//!   records are not durable yet.
+//! - Once this host has accepted a recovery order that ends a replica's epoch, the replica never runs in that epoch
+//!   again.
 
 mod import;
 mod remains;
@@ -94,7 +96,7 @@ impl Starter {
         }
     }
 
-    /// Makes a starting replica stop at once, if an order has ended its epoch.
+    /// Makes a starting replica stop at once, if a recovery order has ended its epoch.
     pub(super) fn stop_if_superseded(&self, shared: &GroupShared, state: &GroupState) {
         let order = self.host.stores.recoveries.order(state.group);
         let Some(order) = order.filter(|order| order.epoch > state.bootstrap.epoch && !is_blank(state)) else { return };

@@ -4,7 +4,8 @@
 //! effect: they never reach a state machine, and the snapshot has its own members.
 //!
 //! Invariants:
-//! - A child's snapshot is durable before its parent drops the part or, after a split in place, applies anything more.
+//! - The first snapshot of a split's child is durable before the parent drops the child's part of the state or, after a
+//!   split in place, applies any further entry.
 //! - An interrupted replay can be repeated: on-disk storage skips the entries that it has.
 
 use crate::config::ReplicaConfig;
@@ -55,7 +56,7 @@ struct Replay<'a> {
     starter: &'a Starter,
     config: &'a ReplicaConfig,
     machine: SharedMachine,
-    /// The state machine may no longer be as it was built.
+    /// The state machine may no longer be in its initial state.
     may_have_state: Arc<AtomicBool>,
 }
 
@@ -113,7 +114,7 @@ impl Replay<'_> {
             machine.resume_at(index, Index::ZERO)?;
         }
         let mut prepared = Prepared::new(&self.machine, &mut **machine, content)?;
-        // This snapshot replaces the last copy of the log.
+        // This snapshot replaces the last copy of the log, so verify that the state machine's `save` is not a stub.
         if content == Content::Full
             && self.may_have_state.load(Ordering::Relaxed)
             && !asks_for_snapshots(self.config.snapshot_entries)
@@ -154,7 +155,8 @@ impl Replay<'_> {
     fn apply(&self, run: &Run, commit: Index) -> Result<()> {
         if let Some(SplitEntry::Begin(begin)) = SplitEntry::of(run) {
             let host = &self.starter.host;
-            // The split may never have happened, and no other group would have the child's keys.
+            // The split may never have been committed and its child is deleted, so applying it would leave the child's
+            // keys without an owner.
             let is_abandoned = run.first() > commit && host.factories.is_deleted(begin.child);
             let has_happened = is_stored(&**self.machine.lock(), &begin.at(run.first()));
             if is_abandoned && has_happened {

@@ -1,4 +1,5 @@
-//! Describes a replica's log, for the choice among a group's survivors.
+//! Describes a replica's log, so that a recovery from a lost quorum can choose which surviving replica continues the
+//! group.
 
 use crate::host::restart_check::memberships;
 use crate::host::start::Starter;
@@ -9,7 +10,7 @@ use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, T
 use longboat_rsm::lineage::Lineage;
 use serde::{Deserialize, Serialize};
 
-/// What a surviving replica has of its group.
+/// A summary of the log and state of a replica that has survived the loss of its group's quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaLog {
     /// The replica's host.

@@ -1,4 +1,4 @@
-//! Which members could stand in for a replica whose host stops.
+//! Determines which members could take over as leader, or keep the quorum, when this replica's host stops.
 //!
 //! A follower exchanges no messages with other followers, so this relies on what its host knows: which peers are
 //! available, which replicas they have reported as stopped, and which are fenced.

@@ -15,7 +15,7 @@ const REQUESTERS_MAX: usize = 256;
 #[derive(Debug)]
 pub(super) struct Transfer {
     to: ReplicaId,
-    /// This replica's core was asked.
+    /// This replica, as leader, has already asked its own core to start the transfer.
     asked_here: bool,
     /// The ID of the forwarded request. Responses to earlier requests, from another leader or for the same target, are
     /// ignored.

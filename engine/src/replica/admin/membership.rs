@@ -107,7 +107,8 @@ impl ChangeState {
 
 impl Replica {
     pub(super) fn drive_change(&mut self, now: Time, change: &mut Change, sequences: &mut u64) {
-        // Only when due: retrying a blocked change every time would keep the replica ready.
+        // Retry only when the delay has passed. Retrying a blocked change in every round would keep the step worker
+        // busy with this replica.
         if let ChangeState::Waiting { again } = change.progress
             && again <= now
         {
@@ -152,7 +153,7 @@ impl Replica {
         }
     }
 
-    /// The effective membership, as a result.
+    /// The effective membership, in the form that a successful membership change returns.
     pub(crate) fn changed(&self) -> Changed {
         let membership = Arc::new(self.core.membership().clone());
         Changed { change_id: membership.change_id, membership }

@@ -47,7 +47,7 @@ impl AdminState {
         self.transfers.len() + self.changes.len() + self.replaces.len() + self.settles.len()
     }
 
-    /// Makes the waiting changes retry on the next drive.
+    /// Makes the membership changes that are not proposed yet retry at the next call of `admin_drive`.
     fn try_changes(&mut self) {
         self.changes.iter_mut().for_each(Change::retry);
     }

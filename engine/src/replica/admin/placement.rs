@@ -1,5 +1,5 @@
-//! Refuses membership changes that would add a member that cannot run: on an unknown host, beside another member, or
-//! fenced.
+//! Refuses membership changes that would add a member that cannot run, because its host is unknown, its host has
+//! another member of the group, or it is fenced.
 //!
 //! Invariant: only proposals are checked, and only the members that they add, move or promote. Committed changes and
 //! stored groups are accepted as they are, so a misplaced member can be removed.
@@ -10,7 +10,7 @@ use longboat_raft::{
 };
 
 impl Replica {
-    /// Passes a change that the core refuses anyway, so that the core's reason is reported.
+    /// Returns `Ok` for a change that the core refuses anyway, so that the caller gets the core's reason.
     pub(super) fn check_placement(&self, change: &ConfigChange) -> Result<(), ChangeError> {
         let (local, before) = (&self.shared.host, self.core.membership());
         let Ok(after) = self.core.check_change(change).and_then(|()| changer::apply(before, change)) else {
@@ -18,7 +18,7 @@ impl Replica {
         };
         let placed = || after.hosts.iter().filter(|(id, _)| is_placed(**id, before, &after));
         let knows = |host| host == local.config.host || local.transport.upgrade().is_some_and(|t| t.knows(host));
-        // A non-voting member cannot cost the quorum, so its address may be set later.
+        // An unreachable non-voting member cannot endanger the quorum, so its host's address may be set later.
         let will_vote = |id| after.voters.contains(id) || after.promotions.contains_key(id);
         if let Some((&replica, member)) = placed().find(|(id, member)| will_vote(*id) && !knows(member.host)) {
             return Err(ChangeError::UnknownHost { replica, host: member.host });

@@ -1,8 +1,8 @@
 //! Replica replacement, requested on any replica and carried out by the leader.
 //!
-//! Once the first change takes effect, the membership records the intent and any leader continues it. A request
-//! inspects the membership after a linearizable read to decide whether it is done, in progress, refused or yet to be
-//! proposed. Repeating a request after a crash therefore resumes it.
+//! Once the first membership change takes effect, the membership records the pending replacement, and any leader
+//! continues it. A request inspects the membership after a linearizable read to decide whether it is done, in progress,
+//! refused or yet to be proposed. Repeating a request after a crash therefore resumes it.
 //!
 //! Invariant: each proposal is conditional on the membership that it was derived from, so it is idempotent.
 
@@ -27,10 +27,10 @@ enum Step {
     Proposed(ChangeState),
     /// The leader refused the change for a transient reason. The next attempt follows a pause.
     Refused,
-    /// The membership records the intent, and the leader carries it out.
+    /// The membership records the pending replacement, and the leader carries it out.
     UnderWay,
-    /// Done, and waiting for the remaining members to record the replacement durably. The time bounds the wait on a
-    /// replica that may never find out.
+    /// Done, and waiting for the remaining members to record the replacement durably. The time limits the wait, because
+    /// this replica may never learn that they have done so.
     Settling(Time),
 }
 
@@ -141,9 +141,9 @@ impl Replace {
         if is_done(&self.what, current) {
             return self.reply.resolve(Ok(replica.changed()));
         }
-        // This replica has missed the last changes, so its host asks the group. If the host gets no result, a joint
-        // configuration implies the result. The ID of the change that left the joint configuration is unknown.
-        // Reporting the older ID can only make a conditional change fail.
+        // This replica has missed the last changes, so its host asks the group. In case the host gets no answer, derive
+        // a fallback result by leaving this replica's joint configuration. The ID of the change that left the joint
+        // configuration is unknown. Reporting the older ID can only make a conditional change fail.
         let left = current.is_joint().then(|| current.after(&ConfigChange::leave_joint(), current.change_id));
         let known = left.filter(|left| is_done(&self.what, left));
         let known = known.map(|left| Changed { change_id: left.change_id, membership: Arc::new(left) });

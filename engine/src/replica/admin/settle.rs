@@ -1,4 +1,4 @@
-//! Waits at a leader for the end of a membership change, and hastens it.
+//! Lets a request wait on the leader until a membership change has finished, and speeds the change up.
 //!
 //! A core probes a new member, promotes it and confirms a removal at its heartbeats. A waiting request makes a
 //! heartbeat due as soon as one of these steps is possible.
@@ -46,7 +46,8 @@ impl Settle {
         self.reply.is_open()
     }
 
-    /// Depends on the core, because an acknowledgement of the new member causes no ready handling.
+    /// The deadline is computed from the core's state, because an acknowledgement from the new member does not by
+    /// itself make the step worker drive this request.
     pub(super) fn deadline(&self, core: &Core, snapshot: Index) -> Time {
         match self.due_step(core, snapshot) {
             _ if self.is_over(core) => Time::ZERO,

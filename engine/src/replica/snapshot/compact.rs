@@ -1,8 +1,8 @@
 //! Step 4 of a snapshot: log compaction. Every compaction is decided in [`Replica::begin_compaction`].
 //!
 //! Invariant: the log is compacted only through a snapshot whose record is durable or in the same update, and never
-//! past an entry that a pin, a fallback snapshot or a follower's install needs. A range also keeps what a follower
-//! lacks.
+//! past an entry that a pin, a fallback snapshot or a follower's install needs. A range's replica also keeps the
+//! entries that a lagging follower still needs.
 
 use crate::config::COMPACTION_OVERHEAD;
 use crate::events::ReplicaEvent;
@@ -27,7 +27,8 @@ impl Replica {
         let options = request.options();
         let mut overhead = options.compaction_overhead.unwrap_or(self.config.compaction_overhead);
         if request.is_default && overhead <= COMPACTION_OVERHEAD {
-            // Large entries would otherwise keep gigabytes.
+            // Keep at most the entries since the previous snapshot. The overhead is a number of entries, so with large
+            // entries it could retain gigabytes.
             overhead = overhead.min(index.0.saturating_sub(self.snapshots.recorded().0));
         }
         let wanted = match options.compaction_index {
@@ -38,7 +39,8 @@ impl Replica {
         self.begin_compaction(wanted)
     }
 
-    /// Returns how far towards `wanted` the log can be compacted now. The rest is postponed until its hold is released.
+    /// Returns how far towards `wanted` the log can be compacted now. The rest is compacted once no pin, fallback
+    /// snapshot or follower needs those entries.
     fn begin_compaction(&mut self, wanted: Index) -> Option<LogPos> {
         let to = self.hold().map_or(wanted, |(bound, _)| wanted.min(bound));
         if to < wanted {
@@ -60,7 +62,8 @@ impl Replica {
             let refusal = SnapshotRefusal::CompactionIndex { asked, index };
             return reply.resolve(Err(RequestError::SnapshotRefused(refusal)));
         }
-        // The overhead counts entries, so large entries could fill the disk for good.
+        // Ignore `compaction_overhead` when disk space is low. It is a number of entries, so large entries could keep
+        // the disk full forever.
         let lacks_space = self.shared.host.budgets.disk().level() >= DiskLevel::Low;
         let default = if lacks_space { index } else { self.configured_compaction() };
         self.compact(cx, through.unwrap_or(default), Some(reply));
@@ -73,7 +76,7 @@ impl Replica {
         }
     }
 
-    /// Whether a postponed compaction was held for a follower that has caught up since.
+    /// Whether a compaction was postponed for a follower that has since caught up.
     pub(crate) fn can_resume_compaction(&self) -> bool {
         let is_released = |wanted| self.follower_floor().is_none_or(|floor| floor >= wanted);
         self.retention.has_postponed()
@@ -128,7 +131,7 @@ impl Replica {
         }
     }
 
-    /// The index and reason of the hold on the log, if any.
+    /// The index beyond which the log must not be compacted, and the reason, if anything still needs old entries.
     fn hold(&self) -> Option<(Index, LogHold)> {
         let start = self.core.start().index;
         let pinned = self.retention.first_pinned(start);
@@ -146,17 +149,20 @@ impl Replica {
         let start = self.core.start().index.max(cheap);
         let mut others = members.replicas().filter(|id| *id != self.config.replica);
         if self.core.role() != Role::Leader {
-            // This replica may lead by the time that the member returns.
+            // A follower also keeps its log for a member on an unfit host, because it may be the leader when that
+            // member comes back.
             return others
                 .any(|id| members.host_of(id).is_some_and(|on| host.health_of(on).is_unfit()))
                 .then_some(start);
         }
         let matched = others.filter_map(|id| Some(self.core.progress(id)?.matched()));
-        // A new leader does not know what an absent follower has.
+        // A match index of zero keeps the log too, because a new leader does not know which entries an absent follower
+        // has.
         matched.filter(|index| index.is_zero() || *index >= start).map(|index| index.max(start)).min()
     }
 
-    /// The configured compaction index for the newest recorded snapshot, ignoring holds.
+    /// The configured compaction index for the newest recorded snapshot, regardless of whether anything still needs the
+    /// entries.
     fn configured_compaction(&self) -> Index {
         Index(self.snapshots.recorded().0.saturating_sub(self.config.compaction_overhead))
     }

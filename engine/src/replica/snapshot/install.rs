@@ -25,7 +25,8 @@ impl Replica {
         }
         // Set before the sender is checked, so that the file of a rejected sender is deleted too.
         self.cold.delivered = Some(index);
-        // The replay may have to finish a split in place, whose child is in the storage but not yet in the journal.
+        // Accept no snapshot during log replay. The replay may have to finish a split in place, whose child is in the
+        // state machine's storage but not yet in the journal.
         !self.core.is_replaying()
     }
 

@@ -22,7 +22,7 @@ use longboat_rsm::{MachineKind, RequestError};
 use std::sync::atomic::Ordering;
 
 impl Replica {
-    /// Handles the outcome of a save. Returns whether a postponed request follows it.
+    /// Handles the outcome of a save. Returns whether a postponed snapshot request will now be run.
     pub(crate) fn save_ended(&mut self, cx: &mut StepContext, outcome: SaveOutcome) -> bool {
         let was_last = self.snapshots.end_save();
         let SaveOutcome { result, index, previous, sync, unsynced, request } = outcome;
@@ -82,7 +82,8 @@ impl Replica {
     ) {
         let (group, replica) = (self.config.group, self.config.replica);
         self.abort_lagging_transfers(&cx.io);
-        // The other members may be just behind a snapshot that only replaces a file.
+        // A snapshot that only replaces a redundant file compacts nothing, because other members may still need the
+        // entries just before it.
         let compacts = !self.only_replaces_file(&request);
         let compact_to = compacts.then(|| self.compaction_point(index, &request)).flatten();
         if let Some(record) = &record {
@@ -111,7 +112,7 @@ impl Replica {
         self.shared.emit(|| ReplicaEvent::SnapshotSaved { index });
         self.snapshots.save_recorded(index);
         self.remove_obsolete_snapshots(io);
-        // Published first, so that the client sees the compacted log.
+        // Publish the status before completing the request, so that the client sees the compacted log.
         self.publish();
         request.complete(Ok(SnapshotOutcome::Saved { index }));
     }
@@ -135,12 +136,13 @@ impl Replica {
         if !kept.is_empty() {
             self.cold.older = kept.to_vec();
         }
-        // A power loss may have undone an earlier deletion.
+        // A power loss may have brought back snapshot files that were deleted earlier.
         self.remove_obsolete_snapshots(io);
         self.replace_redundant_file();
     }
 
-    /// Whether the newest snapshot came from elsewhere, with a copy of the state that is recovered into storage.
+    /// Whether the newest snapshot was received or imported, so that its file duplicates the state that an on-disk
+    /// state machine loads into its own storage.
     fn has_redundant_file(&self) -> bool {
         let is_copy = self.snapshots.newest().is_some_and(|newest| newest.resets_log);
         is_copy && self.shared.machine.kind() == MachineKind::OnDisk
@@ -150,8 +152,8 @@ impl Replica {
         !request.is_from_client() && self.has_redundant_file()
     }
 
-    /// Arranges for a redundant snapshot file to be replaced by a snapshot that holds only metadata. The replacement
-    /// needs a later index for its name.
+    /// Arranges for a redundant snapshot file to be replaced by a snapshot that holds only metadata. Snapshot files are
+    /// named by index, so the replacement must wait for a later entry.
     pub(super) fn replace_redundant_file(&self) {
         if self.has_redundant_file() {
             self.shared.hasten_snapshot();
@@ -184,7 +186,8 @@ impl Replica {
 
     /// Deletes the snapshots that neither a restart, a recovery nor a fallback needs.
     pub(super) fn remove_obsolete_snapshots(&mut self, io: &SnapshotIo) {
-        // Published first, so that no file which is deleted here counts as missing.
+        // Publish which snapshot file is needed before deleting the others, so that no deleted file is reported as
+        // missing.
         self.shared.published.snapshot_file.store(self.snapshots.recorded_file().0, Ordering::Release);
         self.shared.published.set_snapshot_bytes(self.snapshots.newest().map_or(0, |newest| newest.bytes));
         let keep = self.snapshots.oldest_needed();

@@ -60,7 +60,8 @@ impl Replica {
         if request.is_aborted() {
             return request.refuse(&self.shared, RequestError::SnapshotAborted);
         }
-        // The replica has fallen back to an older snapshot since.
+        // The replica has fallen back to an older snapshot since the export passed its read barrier, so the export
+        // could miss acknowledged writes.
         if index < request.barrier {
             return request.refuse(&self.shared, RequestError::StateLost);
         }

@@ -1,9 +1,9 @@
 //! Lets a follower go on appending to its log on disk while its state machine loads a snapshot.
 //!
-//! Otherwise the entries that wait for the state machine would fill its share of memory. It would pause replication,
-//! fall behind the leader's log and need another snapshot. So it *spills* until it has loaded the snapshot and replayed
-//! the entries that came meanwhile. Meanwhile it leads only if no other voter can be elected, and only until another
-//! voter has its log.
+//! Otherwise the entries that wait for the state machine would fill the follower's share of memory. It would pause
+//! replication, fall behind the leader's log and need another snapshot. So the follower *spills*: it keeps new entries
+//! only on disk, until it has loaded the snapshot and applied the entries that arrived meanwhile. While it spills, it
+//! leads only if no other voter can be elected, and only until another voter has caught up with its log.
 //!
 //! Invariant: a state machine that never catches up cannot fill the disk. Beyond a bound, entries wait in memory again.
 
@@ -12,18 +12,21 @@ use crate::replica::Replica;
 use crate::state::flow::budgets::Budgets;
 use longboat_raft::{Index, Role};
 
-/// The backlog that stays in memory. Less is kept if this size is a large part of a replica's memory share.
+/// The bytes of unapplied entries that may stay in memory before a follower starts to keep new entries only on disk.
+/// Less is kept if this size is a large part of a replica's memory share.
 const BACKLOG_BYTES_MAX: usize = 4 << 20;
 /// The most bytes that are spilled. They also stay below the free disk space.
 const SPILLED_BYTES_MAX: u64 = 64 << 30;
 
-/// The progress of a follower that spills. It replays in rounds, each of which applies what was committed before it.
+/// The progress of a follower that spills. It catches up in rounds, each of which applies the entries that were
+/// committed before the round began.
 pub(crate) struct Spill {
     /// The bytes appended to the log when spilling began, and when the current round began.
     began_bytes: u64,
     round_bytes: u64,
     round_end: Index,
-    /// The bytes that were handed to apply before, and stay in memory until the first round ends.
+    /// The bytes of entries that the apply worker was given before spilling began. They stay in memory until the first
+    /// round ends.
     handed_bytes: usize,
 }
 
@@ -61,7 +64,7 @@ impl Replica {
             round_end: self.core.handed().max(snapshot),
             handed_bytes: cached_bytes - self.core.cached_bytes(),
         }));
-        // Ready handling asks to be notified when the state machine can take more.
+        // Schedule ready handling, which arranges for a notification when the state machine can accept more entries.
         self.shared.ready(reason::APPLIED);
     }
 

@@ -21,17 +21,19 @@ pub struct SnapshotState {
     saves: u32,
     /// Saves that have ended, and wait for the state machine's sync.
     unsynced: u32,
-    /// The last request leaves the time of the state machine's sync to the state machine.
+    /// The last request lets the state machine choose when to sync its storage.
     is_unawaited: bool,
     /// The latest save is an export.
     exporting: bool,
-    /// The last request only replaces a file, so it compacts nothing and cannot stand in for a client's request.
+    /// The last request only replaces a redundant snapshot file, so it compacts no log and cannot satisfy a client's
+    /// request.
     only_replaces: bool,
-    /// An automatic save has met a running save, and is repeated after the last of those saves.
+    /// An automatic snapshot could not start because other saves were running, and is requested again when the last of
+    /// them ends.
     pub(super) is_overdue: bool,
     /// A default snapshot has failed, and no snapshot was saved or installed since.
     has_failed_by_default: bool,
-    /// Bytes appended to the log when the newest snapshot was saved.
+    /// The total bytes that had been appended to the log when the newest snapshot was saved.
     log_bytes_saved: u64,
     /// The newest snapshot that the state machine has recovered from or saved.
     recovered: Index,
@@ -99,7 +101,8 @@ impl SnapshotState {
         self.recorded.min(self.recovered)
     }
 
-    /// Notes that the files below `keep` are deleted. Returns whether there may be any.
+    /// Records that the snapshot files below index `keep` are about to be deleted. Returns whether the replica may have
+    /// any files to delete.
     pub(super) fn release_files(&mut self, keep: Index) -> bool {
         let keeps_none = self.newest().is_some_and(|newest| newest.bytes == 0 && newest.meta.pos.index <= keep);
         let may_have_files = self.may_have_files;
@@ -132,7 +135,7 @@ impl SnapshotState {
         self.saves > 0 && (self.exporting || request.export_to().is_some() || is_weaker)
     }
 
-    /// Counts a save at `index`. Returns the index of the previous request.
+    /// Records the start of a save at `index`. Returns the index of the previous request.
     pub(super) fn begin_save(&mut self, index: Index, export: bool, only_replaces: bool, is_unawaited: bool) -> Index {
         self.saves += 1;
         self.exporting = export;
@@ -150,7 +153,7 @@ impl SnapshotState {
         is_own && std::mem::take(&mut self.only_replaces)
     }
 
-    /// Counts the end of a save. Returns whether it was the last one running.
+    /// Records the end of a save. Returns whether it was the last one running.
     pub(super) fn end_save(&mut self) -> bool {
         self.saves -= 1;
         self.saves == 0
@@ -184,7 +187,7 @@ impl SnapshotState {
     /// Makes the replica's own snapshot the newest.
     pub(super) fn saved(&mut self, record: SnapshotRecord, log_bytes: u64) {
         if self.is_idle() {
-            // The snapshot may be older than its request.
+            // The snapshot may have been taken at a lower index than was requested.
             self.last_request = self.last_request.min(record.meta.pos.index);
         }
         self.set_newest(record);

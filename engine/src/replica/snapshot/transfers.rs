@@ -4,15 +4,16 @@
 //! another snapshot. If they grow too large, the transfer is aborted and a newer snapshot is sent. A transfer that
 //! outpaces the log is never aborted, since a transfer of a newer snapshot would take as long.
 //!
-//! The receiver catches up in rounds, and each round covers the entries that existed when it began. The bound applies
-//! to each round.
+//! The receiver catches up in rounds, and each round covers the entries that existed when it began. The limit on
+//! retained log bytes applies to each round separately.
 
 use longboat_raft::lazy_box::{Emptied, LazyBox};
 use longboat_raft::{Index, ReplicaId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The log bytes retained for a transfer. The limit rises to the bytes that the receiver already has.
+/// The log bytes retained for a transfer. If the receiver has already received more snapshot bytes than this, that
+/// amount is the limit instead.
 pub(crate) const KEPT_BYTES_MAX: u64 = 256 << 20;
 /// A receiver has caught up once at most this much was appended during its last round.
 const ROUND_BYTES_MAX: u64 = 16 << 10;
@@ -23,7 +24,7 @@ struct RetainedLog {
     index: Index,
     /// The total bytes appended when the transfer began, and then when the current round began.
     log_bytes: u64,
-    /// Bytes that the receiver has.
+    /// The bytes of the snapshot that the receiver has acknowledged.
     received: Arc<AtomicU64>,
     /// Once the snapshot has arrived, the last index of the current round.
     arrived: Option<Index>,
@@ -87,7 +88,8 @@ impl OutgoingSnapshots {
         self.transfers.get().is_none()
     }
 
-    /// The followers that waited, if it is their turn.
+    /// Removes and returns the followers that wait for a send permit, if the group has reached the front of the permit
+    /// queue.
     pub(crate) fn take_turn(&mut self) -> Option<Vec<ReplicaId>> {
         let transfers = self.transfers.get_mut()?;
         let waited = std::mem::take(&mut transfers.has_turn).then(|| std::mem::take(&mut transfers.waiting));
@@ -134,7 +136,8 @@ impl OutgoingSnapshots {
         true
     }
 
-    /// Whether log is retained for a follower that has finished a round, or is no member.
+    /// Whether log entries are retained for a follower that has finished its current catch-up round, or is no longer a
+    /// member.
     pub(crate) fn has_caught_up(&self, matched: impl Fn(ReplicaId) -> Option<Index>) -> bool {
         self.transfers.list.iter().any(|one| matched(one.to).is_none_or(|matched| one.is_over(matched)))
     }

@@ -1,5 +1,6 @@
-//! Between steps 2 and 3 of a snapshot: it waits until its on-disk state machine is durable. It holds no thread or
-//! permit meanwhile, so the snapshots of many groups can share one sync.
+//! The wait between writing a snapshot's file (step 2) and recording it (step 3), until the on-disk state machine has
+//! synced its storage. A waiting snapshot occupies no thread or permit, so the snapshots of many groups can share one
+//! sync.
 //!
 //! Invariants: a snapshot is recorded only once a sync that was requested at or after its index has succeeded, and
 //! only if the state machine has not been replaced since. Snapshots are recorded in order, and none displaces another.
@@ -15,8 +16,8 @@ use longboat_rsm::snapshot::SavedSnapshot;
 use longboat_rsm::{Pending, RequestError};
 use std::sync::Arc;
 
-/// After this many waiting snapshots in a row with unawaited syncs, the next sync is awaited. This bounds the files of
-/// waiting snapshots, and the log that they retain.
+/// Once this many snapshots in a row wait for a sync at a time of the state machine's choosing, the next snapshot asks
+/// for an immediate sync. This bounds the files of waiting snapshots, and the log that they retain.
 const UNAWAITED_MAX: usize = 64;
 
 /// A snapshot that waits for a sync.

@@ -34,7 +34,7 @@ impl SnapshotIo {
         self.defer(shared, Retry::Apply, reason);
     }
 
-    /// Holds the state machine as a `MachineJob::Alone`, and retries after a delay.
+    /// Keeps exclusive use of the state machine, as a `MachineJob::Alone`, and retries after a delay.
     pub(super) fn defer(self: &Arc<Self>, shared: &Arc<GroupShared>, retry: Retry, reason: &str) {
         let count = self.host.splits.deferrals.add(shared.group, reason);
         if count == 1 {
@@ -65,7 +65,7 @@ impl SnapshotIo {
     }
 }
 
-/// Holds a state machine until the next attempt is due.
+/// Keeps other tasks from using a state machine until the next attempt is due.
 struct DeferredJob {
     io: Arc<SnapshotIo>,
     /// Taken by the next attempt.
