@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 /// How long a reply waits for its connection, which may be established later than the request's.
 const CONNECT_WAIT_NANOS: u64 = 1_000_000_000;
-/// How long replies wait for a connection that takes none of them.
+/// How long replies are kept while their connection's send queue stays too full to accept any of them.
 const FULL_WAIT_NANOS: u64 = 30_000_000_000;
 
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub(super) struct Backlog {
     /// The call numbers of all replies in the frames.
     numbers: BTreeSet<u64>,
     bytes: usize,
-    /// The time since which the link has been too full for the first frame.
+    /// Since when the connection's send queue has been too full to accept the first frame.
     full_since: Option<Time>,
 }
 
@@ -47,7 +47,8 @@ impl Backlog {
         self.frames.front().map(|refused| refused.frame.clone())
     }
 
-    /// Adds a frame that was refused with `sent`. The frame holds the replies to the calls with these numbers.
+    /// Adds a frame that the transport has refused with the result `sent`. `numbers` are the numbers of the calls that
+    /// the frame answers.
     pub(super) fn push(&mut self, now: Time, frame: Bytes, numbers: Vec<u64>, sent: Sent) {
         self.bytes += frame.len();
         self.numbers.extend(&numbers);
@@ -57,7 +58,7 @@ impl Backlog {
         }
     }
 
-    /// Records an attempt to send the first frame. Returns how many frames were given up.
+    /// Records the result of an attempt to send the first frame. Returns how many frames were dropped unsent.
     pub(super) fn attempted(&mut self, now: Time, sent: Sent) -> usize {
         let ended = match sent {
             Sent::Queued => 1,

@@ -52,7 +52,7 @@ impl CallError {
         matches!(self, Self::Unreachable | Self::Busy | Self::Timeout | Self::Disconnected | Self::Unanswered)
     }
 
-    /// The status of a reply that reports this error. Earlier releases used status 5.
+    /// The status byte of a reply that reports this error. Status 5 is skipped, because earlier releases used it.
     pub(super) fn status(self) -> u8 {
         match self {
             Self::NoService => 1,
@@ -63,7 +63,8 @@ impl CallError {
         }
     }
 
-    /// The error in a reply's status, if any. An unknown status leaves the outcome unknown.
+    /// Decodes a reply's status byte, in which 0 means success. An unknown status becomes `Unanswered`, which means
+    /// that the request may or may not have run.
     pub(super) fn from_status(status: u8) -> Option<Self> {
         match status {
             0 => None,

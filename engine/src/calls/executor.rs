@@ -60,7 +60,7 @@ impl Job {
         match self {
             Self::Request(_, request) => request.refuse(CallError::Busy),
             Self::Reply(caller, outcome) => caller.resolve(outcome),
-            // `Executor::close` drops its future.
+            // Nothing to do here, because `Executor::close` drops the task's future.
             Self::Task(_) => {}
         }
     }
@@ -69,7 +69,7 @@ impl Job {
 pub(super) struct Executor {
     /// Whether jobs are queued or running. Changed only with `state` locked.
     is_busy: AtomicBool,
-    /// Asks the worker for a round.
+    /// Wakes the worker, so that it runs the queued jobs in its next round.
     wake: Box<dyn Fn() + Send + Sync>,
     /// `None` once the executor is closed.
     state: Mutex<Option<State>>,
@@ -129,8 +129,8 @@ impl Executor {
         is_idle && tasks.iter().filter_map(Weak::upgrade).all(is_done)
     }
 
-    /// Runs at least a few queued jobs, and more while `has_time`. Jobs that remain or are added meanwhile cause no
-    /// wake-up, so check [`Self::is_idle`] afterwards.
+    /// Runs a few queued jobs, and continues while `has_time` returns true. The worker is not woken for jobs that are
+    /// left over or are queued during this call, so the caller must check [`Self::is_idle`] afterwards.
     pub(super) fn run(&self, has_time: impl Fn() -> bool) {
         if self.is_idle() {
             return;
@@ -182,8 +182,9 @@ impl Runner {
         Self(executor)
     }
 
-    /// Runs the queued jobs, and then the tasks that their replies have woken. Jobs call the application's codecs, so
-    /// they get only one time slice. The remaining jobs run in another round. Returns the time afterwards.
+    /// Runs the queued jobs, and then the tasks that their replies have woken. Jobs call the application's codecs,
+    /// which may be slow, so all jobs together are limited to one time slice. The remaining jobs run in another round.
+    /// Returns the clock's time after the jobs have run.
     pub(crate) fn run(&self, now: Time, clock: &dyn Clock) -> Time {
         if self.0.is_idle() {
             return now;

@@ -1,8 +1,8 @@
-//! Calls between external clients and a host, over [`Links`]. Each side has an instance of [`Calls`] and a thread for
-//! them.
+//! Calls between external clients and a host, over [`Links`]. The client and the host each have a separate instance of
+//! [`Calls`] for these calls, with its own polling thread.
 //!
-//! Invariants: a client reaches only the services that [`Endpoint::offers`]. A host keeps nothing of a closed
-//! connection.
+//! Invariants: a client can call only the services that [`Endpoint::offers`]. A host frees all state of a connection
+//! when that connection closes.
 
 use super::reply_memory::ReplyMemory;
 use super::stripe::Stripe;
@@ -21,14 +21,14 @@ use std::time::Duration;
 const REQUEST_OVERHEAD_BYTES: usize = 1 << 10;
 /// The most bytes of unsent replies per client.
 const REPLY_BYTES_MAX: usize = 64 << 20;
-/// The executor's passes per round. A reply wakes a request, which wakes its caller's task, which may make the next
-/// request.
+/// How many times a client's executor runs per round. One reply causes a chain of wake-ups: the reply wakes a request's
+/// task, which wakes its caller's task, which may make the next request.
 const WORKER_PASSES: usize = 4;
 
-/// What the calls of a host's external clients share with that host.
+/// The state with which a host serves external clients: the host's own `Calls`, and the memory limit for requests.
 pub(super) struct Endpoint {
     host: Arc<Calls>,
-    /// The size of all clients' requests that handlers hold.
+    /// The total size of the external clients' requests that have not been answered yet.
     request_bytes: AtomicUsize,
     request_bytes_max: usize,
 }
@@ -42,8 +42,8 @@ impl Endpoint {
         &self.host
     }
 
-    /// Counts a request until [`Endpoint::release`]. Returns whether the requests that were counted before are within
-    /// the limit.
+    /// Adds a request's size to the total, until [`Endpoint::release`] subtracts it. Returns whether the total was
+    /// below the limit before this request.
     pub(super) fn admit(&self, bytes: usize) -> bool {
         self.request_bytes.fetch_add(bytes + REQUEST_OVERHEAD_BYTES, Ordering::Relaxed) < self.request_bytes_max
     }
@@ -80,9 +80,9 @@ impl<L: LinkSet> ExternalCalls<L> {
         Self { calls, links, due: Time::ZERO }
     }
 
-    /// The calls of an endpoint, whose links lead to clients. The handlers and step workers of `host` serve these
-    /// calls. A link's ID must never be reused. Requests in progress may take `bytes_max`. Replies and the links'
-    /// buffers together may take another `bytes_max`.
+    /// Creates the calls of a host's endpoint, whose links lead to external clients. The handlers and step workers of
+    /// `host` serve these calls. A link's ID must never be reused. Requests in progress may use `bytes_max` bytes of
+    /// memory. Replies and the links' buffers together may use another `bytes_max` bytes.
     pub fn of_endpoint(host: &Arc<Calls>, links: Arc<L>, bytes_max: usize) -> Self {
         let calls = Arc::new_cyclic(|calls| Calls {
             reply_bytes_max: REPLY_BYTES_MAX,
@@ -110,7 +110,7 @@ impl<L: LinkSet> ExternalCalls<L> {
         let is_idle = !calls.has_work() && worker.is_none_or(|worker| worker.is_idle());
         let until_due = Duration::from_nanos(due.nanos_since(calls.clock.now()));
         links.wait(if is_idle { until_due.min(wait_max) } else { Duration::ZERO });
-        // A round follows, so the work that this causes needs no wakeup.
+        // This thread runs a round after the poll, so work that the received frames queue need not wake it.
         calls.signalled.store(true, Ordering::SeqCst);
         links.poll(&mut Sink { calls, links: &**links, now: calls.clock.now() });
         (0..WORKER_PASSES).for_each(|_| worker.iter().for_each(|worker| worker.run(|| true)));

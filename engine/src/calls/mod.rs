@@ -3,13 +3,14 @@
 //! Any thread queues calls and replies. The poller sends them in one frame per peer and round. A host has only one
 //! poller, so the handlers and tasks of client requests run on their group's step worker, and all others on the poller.
 //!
-//! Invariants: a request is sent at most once. Every call resolves, and only a reply from the called host with this
-//! store, incarnation and number counts. No handler, task or waker is run or dropped while any state is locked.
+//! Invariants: a request is sent at most once. Every call resolves. A reply is accepted only if it comes from the
+//! called host, and carries this host's store ID and incarnation and the call's number. No handler, task or waker is
+//! run or dropped while any state is locked.
 //!
-//! A full link holds back replies (`backlog`), and then the requests that would produce more replies (`turns`).
-//! `probes` distinguishes a slow call from a lost call, and `pings` a slow host from a lost host. The calls between
-//! external clients and a host have their own instances and thread (`external`), and one limit for all replies
-//! (`reply_memory`).
+//! When a connection's send queue is full, replies are buffered (`backlog`), and requests that would produce more
+//! replies wait before they begin (`turns`). `probes` distinguishes a slow call from a lost call, and `pings` a slow
+//! host from a lost host. The calls between external clients and a host use separate instances of `Calls` on a separate
+//! thread (`external`), and their replies share one memory limit (`reply_memory`).
 
 mod backlog;
 mod error;
@@ -52,7 +53,7 @@ use stripe::{Stripe, fail, send_control};
 
 /// The minimum limit on a peer's unsent replies, in bytes, however little memory the host has.
 const REPLY_BYTES_MIN: usize = 256 << 20;
-/// How long a closing host gets no client calls, unless it reconnects.
+/// After a peer announces that it is closing, client calls to it fail at once for this long, or until it reconnects.
 const CLOSING_NANOS: u64 = 5_000_000_000;
 
 /// The services that a host can offer. The numbers are part of the wire format. The handlers of `Client`,
@@ -92,8 +93,8 @@ pub struct Calls {
     signalled: AtomicBool,
     /// Whether a step worker has stopped making progress, so that handlers may miss their deadlines.
     has_stalled_worker: AtomicBool,
-    /// The most bytes of unsent replies per peer. Requests that take turns reach it only if their replies grow
-    /// suddenly.
+    /// The most bytes of unsent replies per peer. Requests that are paced by `Request::in_turn` reach this limit only
+    /// if their replies suddenly become much larger.
     reply_bytes_max: usize,
     /// The peers, spread over one stripe per step worker to reduce lock contention.
     stripes: Box<[Stripe]>,
@@ -169,9 +170,9 @@ impl Calls {
         self.start(to, service, payload, self.wait(timeout, timeout, to != self.host), None)
     }
 
-    /// Like [`Calls::call_watched`], for a request that its caller would repeat. After `timeout`, the call fails only
-    /// if it is [lost](probes). Otherwise the call waits for up to `limit`. The step worker of `group`, if given,
-    /// delivers the reply.
+    /// Like [`Calls::call_watched`], for a request that its caller would retry after a timeout. After `timeout`, the
+    /// call fails only if a probe shows that it is [lost](probes). While the peer is still working on the call, the
+    /// call waits for up to `limit`. The step worker of `group`, if given, delivers the reply.
     pub fn call_attempt(
         &self,
         to: HostId,
@@ -184,8 +185,9 @@ impl Calls {
         self.start(to, service, payload, self.wait(timeout, limit.max(timeout), to != self.host), group)
     }
 
-    /// Tells `peers`, and all hosts whose clients use this host, that this host is closing. Each peer's reply follows
-    /// its last request. So no request is in transit when the connections close, and no outcome is unknown.
+    /// Tells `peers`, and all hosts whose clients use this host, that this host is closing. A peer replies to this
+    /// notice only after it has sent its last client request. So once the peers have replied, no such request is in
+    /// transit when the connections close, and no caller is left with an unknown outcome.
     pub fn announce_closing(&self, peers: impl IntoIterator<Item = HostId>, timeout: Duration) -> Vec<PendingCall> {
         let told = BTreeSet::from_iter(self.stripes.iter().flat_map(Stripe::users).chain(peers));
         let others = told.into_iter().filter(|host| *host != self.host);
@@ -212,8 +214,8 @@ impl Calls {
         self.stripe(peer).is_silent(peer)
     }
 
-    /// Pings `peer` until it answers, so that [`Calls::is_silent`] is current without calls. This method does not wake
-    /// the poller.
+    /// Pings `peer` until it answers, so that [`Calls::is_silent`] is up to date even while no call to the peer is in
+    /// flight. This method does not wake the poller.
     pub fn request_ping(&self, peer: HostId) {
         self.stripe(peer).request_ping(peer, self.clock().now());
     }
@@ -263,7 +265,8 @@ impl Calls {
         self.poller.spawn(task, TaskKind::Listener);
     }
 
-    /// Like [`Calls::spawn`], on the step worker of `group`. The group needs no replica here.
+    /// Like [`Calls::spawn`], but the step worker of `group` polls the task. The group need not have a replica on this
+    /// host.
     pub fn spawn_for(&self, group: GroupId, task: impl Future<Output = ()> + Send + 'static) {
         self.workers[self.worker_of(group)].spawn(task, TaskKind::Plain);
     }
@@ -289,13 +292,13 @@ impl Calls {
         pending
     }
 
-    /// Whether the poller needs a round. For drivers whose transport cannot be woken.
+    /// Whether the poller has queued work. A driver must check this if its transport cannot wake the poller.
     pub fn has_work(&self) -> bool {
         self.signalled.load(Ordering::SeqCst)
     }
 
-    /// Whether all requests of this host's clients have ended, and the poller has the replies to the requests of other
-    /// hosts.
+    /// Whether all requests of this host's clients have ended, and the step workers have queued their replies to other
+    /// hosts' requests for the poller to send.
     pub fn have_clients_finished(&self) -> bool {
         self.workers.iter().all(|worker| worker.has_finished())
     }
@@ -369,19 +372,19 @@ impl Calls {
     }
 }
 
-/// The poller's side.
+/// The methods that the poller calls.
 impl Calls {
     /// Handles a frame of call records.
     pub(crate) fn receive(self: &Arc<Self>, now: Time, from: HostId, frame: &Bytes) -> Result<(), WireError> {
         let records = CallRecord::decode(frame)?;
-        // A round follows, so the work that this causes needs no wakeup.
+        // The poller runs a round after receiving, so work that these records queue need not wake it.
         self.signalled.store(true, Ordering::SeqCst);
         self.deliver(now, from, records);
         Ok(())
     }
 
-    /// Hands each step worker its jobs in one batch, and then runs the poller's own jobs. So the reply to
-    /// [`Service::Closing`] is seen only after the requests before it are queued.
+    /// Hands each step worker its jobs in one batch, and only then runs the poller's own jobs. This order ensures that
+    /// a reply to [`Service::Closing`] resolves only after the peer's earlier requests are queued at the workers.
     fn deliver(self: &Arc<Self>, now: Time, from: HostId, records: Vec<CallRecord>) {
         let mut own = Vec::new();
         let mut shares: Vec<Vec<Job>> = self.workers.iter().map(|_| Vec::new()).collect();
@@ -394,7 +397,8 @@ impl Calls {
         own.into_iter().for_each(Job::run);
     }
 
-    /// Accounts for a record. Returns what remains to be done, and the group whose step worker should do it.
+    /// Updates the peer's state for one received record. Returns the job that remains to be run, if any, and the group
+    /// whose step worker should run it.
     fn accept(self: &Arc<Self>, now: Time, from: HostId, record: CallRecord) -> Option<(Option<GroupId>, Job)> {
         let (CallRecord { id, kind, payload }, stripe) = (record, self.stripe(from));
         match kind {
@@ -426,7 +430,7 @@ impl Calls {
                     }
                 }
             }
-            // A late reply to an earlier incarnation.
+            // Ignore a late reply to a call that an earlier incarnation of this host made.
             CallKind::Reply { .. } if !stripe.has_made(id) => {}
             CallKind::Reply { status } => {
                 if let Some(sent_at) = probes::sent_at(id.number) {
@@ -462,8 +466,8 @@ impl Calls {
         fail(self.stripe(peer).with_known(peer, Peer::end_sent).unwrap_or_default(), CallError::Disconnected);
     }
 
-    /// Fires timers, runs woken tasks and sends what is queued. Returns when the next round is due, unless
-    /// [`Calls::has_work`] calls for one earlier. `suspected` lists the peers whose heartbeats have stopped.
+    /// Fires timers, runs woken tasks and sends the queued records. Returns when the next round is due. The round is
+    /// needed earlier if [`Calls::has_work`] becomes true. `suspected` lists the peers whose heartbeats have stopped.
     pub(crate) fn round(
         self: &Arc<Self>,
         now: Time,
@@ -501,7 +505,7 @@ impl Calls {
         let Some(state) = self.state.lock().take() else { return };
         self.stripes.iter().for_each(Stripe::close);
         state.timers.values().for_each(|timer| timer.fail(0, 1, &RequestError::Stopped));
-        // An endpoint only borrows its host's workers.
+        // An endpoint uses the executors of its host's step workers, and must leave them open for the host.
         let workers = self.workers.iter().filter(|_| self.endpoint.is_none());
         workers.chain([&self.poller]).for_each(|executor| executor.close());
     }

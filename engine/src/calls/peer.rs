@@ -78,9 +78,9 @@ pub(super) struct Peer {
     /// The deadlines of the peer's requests that are being handled, by incarnation and number.
     served: AHashMap<(u64, u64), Time>,
     served_bytes: usize,
-    /// The peer has called the client service.
+    /// Whether the peer has ever called `Service::Client` on this host.
     has_clients: bool,
-    /// The peer has announced that it is closing. It gets no client calls until this time.
+    /// The peer has announced that it is closing, so this host sends it no client calls until this time.
     closing_until: Time,
     /// The store and the incarnation from the peer's last announcement that it is closing.
     last_closed: Option<(StoreId, u64)>,
@@ -88,9 +88,9 @@ pub(super) struct Peer {
     unsent: Vec<CallRecord>,
     unsent_reply_bytes: usize,
     pub(super) backlog: Backlog,
-    /// The replies that were replaced by errors, and have not been logged.
+    /// The number of replies that were replaced by errors for lack of memory, and that no warning has reported yet.
     pub(super) replaced_replies: usize,
-    /// The turns of each kind of [`Access`].
+    /// The credits and the queue of waiting requests, for each kind of [`Access`].
     turns: [Turns; 3],
 }
 
@@ -149,7 +149,7 @@ impl Peer {
         Usage { unsent: self.reply_bytes(), expected: self.turns.iter().map(Turns::expected_bytes).sum() }
     }
 
-    /// Removes the requests that wait for their turn, and returns each as refused.
+    /// Removes all requests that wait for their turn. Each is returned with `false`, which means that it may not begin.
     pub(super) fn refuse_turns(&mut self) -> Vec<(Turn, bool)> {
         let mut refused = Vec::new();
         self.turns.iter_mut().for_each(|turns| turns.decide(NEVER, 0, &mut refused));
@@ -177,9 +177,9 @@ impl Peer {
         pings
     }
 
-    /// Resets the count of unanswered pings after the transport has refused a ping: the transport already knows the
-    /// state of the connection. The count is kept while a watched call waits, since a custom transport reports no
-    /// broken connection.
+    /// Resets the count of unanswered pings after the transport has refused to send a ping. The count is not needed
+    /// then, because the transport itself knows that the peer is disconnected. The count is kept while a watched call
+    /// is in flight: a custom transport never reports a broken connection, so only unanswered pings can end that call.
     pub(super) fn ping_refused(&mut self) {
         if !self.has_watched_calls() {
             self.pings = Pings::default();
@@ -236,14 +236,16 @@ impl Peer {
         let unsent = BTreeSet::from_iter(replies.map(|reply| reply.id.number));
         let is_in_progress = |number: &u64| match self.served.get(&(id.incarnation, *number)) {
             Some(deadline) => now < *deadline || !is_stalled,
-            // The probe's reply could overtake the backlog, or a large reply that is about to join the backlog.
+            // A call whose reply is still unsent is reported as in progress, because the probe's reply could arrive
+            // before a reply that is in the backlog or is about to be put there.
             None => self.backlog.has_reply(*number) || unsent.contains(number),
         };
         let payload = probes::encode(probes::decode(listed).take(CALLS_MAX).filter(is_in_progress));
         self.unsent.push(CallRecord { id, kind: CallKind::Reply { status: 0 }, payload });
     }
 
-    /// Ends the calls that the probe sent at `sent_at` has listed, and that the peer no longer reports as in progress.
+    /// Handles the reply to the probe that was sent at `sent_at`. Ends the calls that the probe asked about, unless the
+    /// reply lists them as still in progress.
     pub(super) fn end_lost(&mut self, sent_at: Time, reply: &[u8]) -> Vec<Caller> {
         let in_progress = BTreeSet::from_iter(probes::decode(reply).take(CALLS_MAX));
         self.end_where(|number, wait| wait.overdue_at() <= sent_at && !in_progress.contains(&number))
@@ -256,7 +258,8 @@ impl Peer {
         self.end_where(|number, _| number < first_unsent)
     }
 
-    /// Counts a request of the peer until [`Peer::reply`]. Returns whether it is within the limits.
+    /// Registers a request from the peer as in progress, until [`Peer::reply`]. Returns whether the peer's requests are
+    /// still within the limits on their number and size.
     pub(super) fn admit(&mut self, id: CallId, service: u8, bytes: usize, deadline: Time) -> bool {
         self.has_clients |= service == Service::Client as u8;
         self.served.insert((id.incarnation, id.number), deadline);
@@ -301,8 +304,9 @@ impl Peer {
         self.backlog.bytes() > 0 || self.turns.iter().any(Turns::has_waiting)
     }
 
-    /// Queues the reply to an admitted request, which may have had a turn. An error replaces the reply if the unsent
-    /// replies would exceed `unsent_bytes_max`. An error also replaces a read's reply that does not fit in `memory`.
+    /// Queues the reply to an admitted request. `turn` is the kind of turn that the request was given, if any. An error
+    /// replaces the reply if the unsent replies would exceed `unsent_bytes_max`. An error also replaces a read's reply
+    /// that does not fit in `memory`.
     pub(super) fn reply(
         &mut self,
         id: CallId,

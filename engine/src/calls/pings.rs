@@ -21,7 +21,8 @@ pub(super) struct Pings {
     unanswered: u32,
     /// The peer has replied since the last tick.
     has_replied: bool,
-    /// The peer replies although it is suspected. This happens when the peer's replicas have stopped.
+    /// The peer answers pings although the failure detector suspects it. This happens when all of the peer's replicas
+    /// have stopped, so that it sends no heartbeats.
     defies_suspicion: bool,
     is_silent: bool,
     /// A ping is due at the next tick, even if no call waits.

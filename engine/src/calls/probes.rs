@@ -1,9 +1,9 @@
 //! Distinguishes a lost call from a slow call.
 //!
 //! A call is *overdue* between its timeout and its limit. The caller lists its overdue calls in a *probe*, and the peer
-//! replies with the calls that it is still working on. The other listed calls time out. A probe follows the requests on
-//! the bulk lane, and the probe's reply follows their replies. So a slow link delays the probe as much as the calls.
-//! [Pings](super::pings) detect a peer that answers nothing.
+//! replies with the calls that it is still working on. The other listed calls time out. A probe is sent on the bulk
+//! lane behind the requests, and the probe's reply is sent behind their replies. So a slow link delays the probe as
+//! much as the calls. [Pings](super::pings) detect a peer that answers nothing.
 //!
 //! Invariant: mistaking a slow call for a lost call only causes a timeout, which says nothing about the call's outcome.
 

@@ -3,20 +3,22 @@
 //! The size of a reply is unknown until the reply is made. So requests are admitted by the expected size. A reply that
 //! turns out not to fit is discarded if its request can be repeated.
 //!
-//! A peer has two limits: for beginning requests, and for keeping replies. Each limit is a fraction of the memory that
-//! is still free, so peers that read slowly leave memory for the other peers.
+//! Each peer has two limits: one decides whether a new request may begin, and the other whether a finished reply may be
+//! kept for sending. Each limit is a fraction of the memory that is still free, so peers that read their replies slowly
+//! leave memory for the other peers.
 
-/// A peer's unsent and expected replies may take the free memory divided by this number.
+/// A peer's unsent and expected replies may use at most the free memory divided by this number.
 const FREE_DIVISOR: usize = 4;
-/// A peer's next reply is expected to have at most this size, so that peers with smaller replies cannot starve it.
+/// The cap on the size that is assumed for a peer's next reply. Without the cap, peers with small replies could starve
+/// a peer with large replies.
 const NEXT_BYTES_MAX: usize = 1 << 20;
 
 /// The memory of the replies to one peer, or to all.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Usage {
-    /// The replies that have been made.
+    /// The bytes of the replies that are finished but not sent yet.
     pub(super) unsent: usize,
-    /// The replies to the requests that have begun.
+    /// The estimated bytes of the replies to the requests that are still running.
     pub(super) expected: usize,
 }
 
@@ -47,7 +49,7 @@ impl ReplyMemory {
         }
     }
 
-    /// Records that a peer has begun or answered requests.
+    /// Updates the total after one peer's usage has changed from `before` to `after`.
     pub(super) fn replace(&mut self, before: Usage, after: Usage) {
         if self.bytes_max.is_some() {
             self.all.unsent += after.unsent - before.unsent;
@@ -63,7 +65,7 @@ impl ReplyMemory {
         bytes_max.checked_sub(needed).map_or(0, |spare| 1 + spare / ((FREE_DIVISOR + 1) * reply_bytes.max(1)))
     }
 
-    /// Whether a reply that has been made may be kept.
+    /// Whether a finished reply of this size fits in memory, so that it may be queued for sending.
     pub(super) fn fits(&self, peer: Usage, reply_bytes: usize) -> bool {
         self.bytes_max.is_none_or(|bytes_max| self.all.unsent + peer.unsent + reply_bytes <= bytes_max)
     }

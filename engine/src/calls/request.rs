@@ -56,7 +56,8 @@ impl Request {
         self.from
     }
 
-    /// Whether the caller is an external client. [`Request::from`] then numbers its connection, and names no host.
+    /// Whether the caller is an external client. If so, [`Request::from`] returns the number of the client's connection
+    /// instead of a host's ID.
     pub fn is_external(&self) -> bool {
         self.calls.endpoint.is_some()
     }
@@ -76,9 +77,11 @@ impl Request {
         Duration::from_nanos(self.deadline.nanos_since(self.calls.clock.now()))
     }
 
-    /// Waits until the link to the caller is likely to take the reply. For requests whose replies may be large.
+    /// Waits until the connection to the caller is likely to have room for the reply. Use this for requests whose
+    /// replies may be large.
     ///
-    /// Once half of the caller's time has passed, refuses the request as [`CallError::Busy`] and returns `None`.
+    /// If the wait takes half of the time that remained until the deadline, refuses the request as [`CallError::Busy`]
+    /// and returns `None`.
     pub fn in_turn(self, access: Access) -> impl Future<Output = Option<Self>> {
         let wait_max = self.remaining() / 2;
         self.in_turn_within(access, wait_max)

@@ -17,7 +17,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A frame ends at this size, so that the transport can refuse part of a backlog and appends can interleave.
+/// A frame is finished at this size. Limited frames let the transport accept only part of a backlog, and let Raft
+/// appends be sent in between.
 const FRAME_BYTES: usize = 1 << 20;
 /// The minimum interval between scans for expired calls, and between attempts to send a reply.
 const TICK_NANOS: u64 = 10_000_000;
@@ -27,7 +28,7 @@ const WARNING_NANOS: u64 = 30_000_000_000;
 /// Aligned, so that two locks share no cache line.
 #[repr(align(64))]
 pub(super) struct Stripe {
-    /// This host's store and incarnation, with a number that no call has.
+    /// The call ID of pings: this host's store ID and incarnation, with the call number 0, which no real call uses.
     ping_id: CallId,
     /// Whether any peer was unreachable at the last ping.
     has_silent: AtomicBool,
@@ -48,7 +49,8 @@ struct State {
     resend_at: Time,
     warn_at: Time,
     memory: ReplyMemory,
-    /// The peer whose waiting requests are considered first, so that the peers take turns at the reply memory.
+    /// The peer whose waiting requests are considered first. It rotates, so that all peers get a fair share of the
+    /// reply memory.
     first_in_turn: HostId,
 }
 
@@ -155,7 +157,8 @@ impl Stripe {
         fail(ended, CallError::Disconnected);
     }
 
-    /// Fails the calls that have reached their limit, and probes the overdue ones.
+    /// Fails the calls that have waited until their `limit`, and sends probes for the calls that have passed their
+    /// timeout.
     pub(super) fn expire(&self, now: Time) {
         let mut callers = Vec::new();
         self.with(|state| {
@@ -199,7 +202,8 @@ impl Stripe {
         })?
     }
 
-    /// Sends one frame. If the transport refuses it, its requests fail and its replies join the backlog.
+    /// Sends one frame. If the transport refuses the frame, the requests in it fail, and the replies in it are kept in
+    /// the backlog for a retry.
     fn send(&self, now: Time, transport: &dyn Transport, to: HostId, records: &[CallRecord]) {
         let frame = CallRecord::encode(records);
         let sent = transport.send(to, Lane::Bulk, std::slice::from_ref(&frame));
@@ -241,7 +245,8 @@ impl Stripe {
         }
     }
 
-    /// Begins or refuses the requests that wait for their turn, and reports the replies that did not fit.
+    /// Begins or refuses the requests that wait for their turn, and logs a warning about replies that were replaced by
+    /// errors.
     fn decide_turns(&self, now: Time, transport: &dyn Transport) {
         let (mut decided, mut replaced) = (Vec::new(), Vec::new());
         let in_links = transport.buffered_bytes_in_all();
@@ -302,7 +307,7 @@ pub(super) fn fail(callers: impl IntoIterator<Item = Caller>, error: CallError) 
     callers.into_iter().for_each(|caller| caller.resolve(Err(error)));
 }
 
-/// Sends a ping or its reply, on the lane that a backlog does not delay.
+/// Sends a ping or its reply on the control lane, where queued bulk traffic does not delay it.
 pub(super) fn send_control(transport: &dyn Transport, to: HostId, id: CallId, kind: CallKind) -> Sent {
     transport.send(to, Lane::Control, &[CallRecord::encode(&[CallRecord { id, kind, payload: Bytes::new() }])])
 }

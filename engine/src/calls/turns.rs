@@ -1,28 +1,31 @@
-//! Paces one peer's requests by the size of their replies, so that replies are made no faster than the link takes them.
+//! Paces one peer's requests by the size of their replies, so that replies are produced no faster than the connection
+//! can send them.
 //!
-//! A request needs a credit to begin, and no request begins while the link is full. The size of a reply is unknown
-//! until the reply is made, so a peer starts with few credits. Each reply returns one credit. A small reply returns
-//! more credits if requests are waiting.
+//! A request spends a credit to begin, and no request begins while the connection's send queue is full. The size of a
+//! reply is unknown until the reply is produced, so a peer starts with few credits. Each reply earns one credit back. A
+//! small reply earns more credits if requests are waiting.
 //!
 //! A request may keep its credit for long, for example if its group has no quorum. So credits are added while requests
 //! wait and no large reply is made. Slow requests then delay the other requests only briefly.
 //!
-//! An external client's request also needs room in the [memory that all share](super::reply_memory), for a reply like
-//! the recent replies.
+//! An external client's request also needs room in the [memory that all clients' replies share](super::reply_memory).
+//! Its reply is assumed to be as large as the recent replies.
 
 use longboat_raft::Time;
 use longboat_rsm::Completion;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The credits after an idle period. That many of the largest replies fit in a peer's backlog.
+/// The number of credits that a peer starts with after an idle period. That many replies of the maximum size fit in a
+/// peer's backlog.
 const FIRST_CREDITS: usize = 16;
 const IDLE_NANOS: u64 = 1_000_000_000;
 /// After a reply, the credits are capped at the number of replies of that size that fit in this many bytes.
 const WINDOW_BYTES: usize = 32 << 20;
-/// The most credits that are saved for requests yet to come, whose replies may be far larger.
+/// The most unused credits that a peer can accumulate. The replies to future requests may be far larger than the
+/// replies that earned the credits.
 const SAVED_CREDITS_MAX: usize = 256;
-/// A reply earns this size divided by its own size in credits, from 1 to `GAIN_MAX`.
+/// The number of credits that a reply earns is this size divided by the reply's size, clamped to `1..=GAIN_MAX`.
 const GAIN_BYTES: usize = 256 << 10;
 const GAIN_MAX: usize = 16;
 /// How long requests wait without a large reply before credits are added. Each further wait adds twice as many credits.
@@ -56,18 +59,18 @@ pub(super) struct Turns {
     credits: usize,
     /// Each request with the time at which it is refused.
     waiting: VecDeque<(Turn, Time)>,
-    /// When the next waiting request is refused, or an earlier time.
+    /// A lower bound on the time at which the next waiting request must be refused.
     refuse_at: Time,
     /// When the credits are reset, unless a request arrives before.
     idle_at: Time,
-    /// When credits are added, unless there is a large reply before.
+    /// When extra credits are granted to the waiting requests. A large reply before then restarts the timer.
     stalled_at: Option<Time>,
     stall_credits: usize,
     /// The expected size of a reply.
     reply_bytes: usize,
     /// The number of running requests that have memory reserved for their replies.
     begun: usize,
-    /// When those reservations lapse, unless a reply comes first.
+    /// When the running requests lose the memory reserved for their replies, unless a reply is produced before then.
     lapses_at: Option<Time>,
 }
 
@@ -111,7 +114,8 @@ impl Turns {
         let gain = (GAIN_BYTES / bytes.max(1)).clamp(1, GAIN_MAX);
         self.credits += if self.credits < self.waiting.len() { gain } else { 1 };
         self.credits = self.credits.min(WINDOW_BYTES / bytes.max(1)).min(SAVED_CREDITS_MAX.max(self.waiting.len()));
-        // Small replies do not show that the queue moves fast enough: most of its requests may be for a stalled group.
+        // A small reply does not restart the stall timer. It does not prove that the queue moves fast enough, since
+        // most waiting requests may be for a stalled group.
         if gain < GAIN_MAX || self.waiting.is_empty() {
             (self.stalled_at, self.stall_credits) = (None, gain);
         }
@@ -119,7 +123,8 @@ impl Turns {
         (self.begun, self.lapses_at) = (self.begun.saturating_sub(1), None);
     }
 
-    /// Moves the requests that begin or are refused now to `decided`.
+    /// Dequeues the waiting requests that may begin now or must be refused now. Adds each to `decided`, with whether it
+    /// may begin.
     pub(super) fn decide(&mut self, now: Time, room: usize, decided: &mut Vec<(Turn, bool)>) {
         if *self.lapses_at.get_or_insert(now.plus_nanos(LAPSE_NANOS)) <= now {
             (self.begun, self.lapses_at) = (0, None);

@@ -1,18 +1,19 @@
 //! A new replica's first write, while it waits for the log writer.
 //!
-//! As an update, a first write takes a kilobyte, mostly for a copy of the members. One call may start a million
-//! replicas, so the log writer builds their updates one batch at a time.
+//! A first write needs a kilobyte of memory once it is converted to an `Update`, mostly for a copy of the membership.
+//! One call may start a million replicas, so the log writer converts their first writes only one batch at a time.
 
 use longboat_logdb::{Bootstrap, Record, Update};
 use longboat_raft::{GroupId, HardState, History, Membership, ReplicaId, Run};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The most first writes in a batch. The log writer also ends its round after this many. They take about a megabyte in
-/// the journal.
+/// The most first writes in a batch. The log writer also ends its round after this many. That many fill about a
+/// megabyte of the journal.
 pub(crate) const FIRST_WRITES_MAX: usize = 4096;
 
-/// The parts of an update with a bootstrap record, which replaces all that the store knows of the replica.
+/// The data from which a new replica's first update is built. That update contains a bootstrap record, which replaces
+/// everything that the log store has stored for the replica.
 #[derive(Debug)]
 pub struct FirstWrite {
     pub(crate) group: GroupId,

@@ -38,7 +38,7 @@ impl WriterInbox {
         self.notifier.after(|| self.left.lock().batches.push(batch));
     }
 
-    /// Like [`WriterInbox::push`], but returns an empty buffer of about the batch's size.
+    /// Like [`WriterInbox::push`], but also returns an empty buffer for the updates of the worker's next batch.
     pub fn exchange(&self, batch: SealedBatch) -> Vec<Update> {
         let updates = batch.updates.len();
         let spare = self.notifier.after(|| {

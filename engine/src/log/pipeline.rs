@@ -3,10 +3,12 @@
 //!
 //! Invariants:
 //! - Batches complete once each, in the order in which they were sealed.
-//! - Held messages travel in the batch; the log writer sends them when it and all earlier batches are durable.
+//! - Messages that must wait for the disk (*held* messages) are stored in the batch. The log writer sends them when
+//!   that batch and all earlier batches are durable.
 //! - Tokens never leave the worker. Only the number of the newest durable batch crosses threads.
-//! - The log writer wakes the worker only if a replica acts on the batch at once. A follower with nothing to apply does
-//!   not: its acknowledgement has been sent, and the worker sees the batch in its next round.
+//! - The log writer wakes the worker only if some replica has work to do as soon as the batch is durable. A follower
+//!   with nothing to apply has no such work: its acknowledgement has been sent already, so the worker can handle the
+//!   durable batch in its next round.
 
 use crate::group::admin::Reply;
 use crate::group::log::Compacted;
@@ -57,9 +59,10 @@ pub(crate) enum AfterDurable {
     Saved { at: SlotRef, index: Index, compact_to: Option<LogPos>, request: SnapshotRequest },
     /// The log is compacted through `compact_to`.
     Compacted { at: SlotRef, compact_to: Option<LogPos>, reply: Option<Reply<Compacted>> },
-    /// A leader's snapshot is recorded. If it has reset the log, the state machine may now recover from it.
+    /// The record of a snapshot from the leader is durable. If the snapshot has replaced the log, the state machine may
+    /// now recover from the snapshot.
     Installed { at: SlotRef, meta: Box<SnapshotMeta>, resets_log: bool },
-    /// All earlier writes are durable, which the flag reports.
+    /// All earlier writes are durable, so the flag is to be set.
     Barrier(Arc<AtomicBool>),
     /// A replica has stopped with this stored state.
     Stopped(Box<GroupState>),
@@ -83,7 +86,7 @@ impl WritePipeline {
         }
     }
 
-    /// The log writer's inbox. A batch pushed there directly precedes the open batch.
+    /// The log writer's inbox. A batch that is pushed straight into the inbox is written before the open batch.
     pub(crate) fn writer(&self) -> &Arc<WriterInbox> {
         &self.writer
     }
@@ -93,7 +96,7 @@ impl WritePipeline {
         self.updates.push(update);
     }
 
-    /// Adds the update for a core's writes, and takes their runs.
+    /// Adds a core's pending writes to the open batch as one update. Moves the runs out of `writes`.
     #[inline]
     pub(crate) fn push_writes(&mut self, group: GroupId, writes: &mut Persist, record: Option<Box<Record>>) {
         let Persist { hard_state, cut_tail, ref mut runs, .. } = *writes;
@@ -116,7 +119,7 @@ impl WritePipeline {
         self.open.after.push(after);
     }
 
-    /// Holds a message until the open batch is durable.
+    /// Buffers a message, to be sent once the open batch is durable.
     #[inline]
     pub(crate) fn hold(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
         match message.body {
@@ -158,7 +161,7 @@ impl WritePipeline {
         self.updates = self.writer.exchange(batch);
     }
 
-    /// Publishes the round's wake request. Called after [`WritePipeline::seal`].
+    /// Passes this round's wake-up request, if there is one, to the log writer. Called after [`WritePipeline::seal`].
     pub(crate) fn request_wake(&mut self, host: &HostShared) {
         if std::mem::take(&mut self.wants_wake)
             && let Some(newest) = self.sealed.back()

@@ -79,7 +79,7 @@ impl QueryJob {
 
     fn failed(&self, group: GroupId, error: &ReadError) -> RequestError {
         match error {
-            // Compacted meanwhile.
+            // The entries were compacted after the query was accepted.
             ReadError::Compacted(first) => RequestError::LogRange { first: *first, last: self.hi },
             other => RequestError::LogUnreadable { group, reason: other.to_string() },
         }

@@ -24,7 +24,7 @@ impl Job for ReclaimJob {
                 tracing::debug!(group = %self.shared.group, replica = %self.shared.replica, index = %self.done.through, "log space reclaimed");
                 self.reply.resolve(Ok(self.done));
             }
-            // Work in progress is finished even if nobody waits for it.
+            // Give up only if the job is blocked and nobody waits for it. A job that can make progress runs to its end.
             Ok(JobState::Blocked) if !self.reply.is_open() || self.shared.is_closed() => {}
             Ok(state) => return state,
             Err(error) => {

@@ -4,12 +4,13 @@
 //! its step worker.
 //!
 //! Invariants:
-//! - The batch is submitted while the registry is locked and still holds the state that was read. A starting group
-//!   leaves the stopped map before it is loaded, so its writes follow the rewrite.
+//! - The rewrite's batch is submitted with the registry locked, and only if the group's stored state has not changed
+//!   since it was read. A starting group is removed from the registry's stopped map before it is loaded, so its own
+//!   writes always come after the rewrite.
 //! - A quarantined group cannot start until the host restarts. It is rewritten only once all its batches are durable,
 //!   and from the store instead of from memory.
-//! - If its tail is corrupt, its quarantine is made permanent, as the next recovery would do. That releases the
-//!   segment.
+//! - If a quarantined group's log tail is corrupt, the quarantine is recorded in the store, as the next recovery would
+//!   do. The group then no longer pins the journal segment.
 
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
@@ -30,13 +31,14 @@ pub(crate) struct RewriteJob {
 }
 
 impl RewriteJob {
-    /// The update that releases the segments of a quarantined group with no writes in flight.
+    /// Builds the update after which a quarantined group no longer pins old journal segments. Returns `None` while the
+    /// group has writes in flight.
     fn quarantined(&self) -> Option<Update> {
         let (term, vote) = self.host.registry.quarantined_vote(self.group)?;
         let kept = self.reader.kept(self.group)?;
         let hard_state = HardState { term, vote, commit: kept.commit };
         let read = || self.read_tail(hard_state, kept.commit.max(kept.start).next(), kept.last);
-        // As in recovery, data counts as lost only after a second attempt.
+        // Read twice before treating the entries as corrupt, as the log store's recovery does.
         match read().or_else(|_| read()) {
             Err(ReadError::Damaged(why)) => {
                 tracing::error!(group = %self.group, why, "log tail of a quarantined replica is corrupt; replace the replica");

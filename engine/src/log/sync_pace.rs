@@ -9,11 +9,11 @@
 
 use longboat_raft::Time;
 
-/// The duration from which a small write has stalled.
+/// A small write that takes at least this long counts as a stall.
 const STALL_NANOS: u64 = 6_000_000;
 /// The size below which a write is small: its cost hardly depends on its size.
 const SMALL_BYTES: u64 = 32 << 10;
-/// Each stall lengthens the interval by a step, and each second shortens it by a step.
+/// Each stall lengthens the interval between writes by this step, and each second shortens the interval by this step.
 const STEP_NANOS: u64 = 250_000;
 const DECAY_NANOS: u64 = 1_000_000_000;
 const INTERVAL_NANOS_MAX: u64 = 2_000_000;
@@ -27,7 +27,7 @@ const SUSPEND_NANOS: u64 = 60_000_000_000;
 pub(super) struct Synced {
     pub(super) began: Time,
     pub(super) ended: Time,
-    /// Whether it had updates of several groups.
+    /// Whether the write contained updates of several groups.
     pub(super) is_shared: bool,
     pub(super) bytes: u64,
 }
@@ -37,8 +37,8 @@ pub(super) struct Synced {
 pub(super) struct SyncPace {
     interval_nanos: u64,
     decayed_at: Time,
-    /// The number of stalls at about the longest interval. The count restarts at a stall with the interval below half
-    /// of its maximum.
+    /// The number of stalls that have occurred although the interval between writes was at or near its maximum. A stall
+    /// while the interval is below half of its maximum resets this count.
     paced_stalls: u32,
     suspended_until: Time,
     next: Option<Time>,
@@ -53,7 +53,8 @@ impl SyncPace {
         if is_small && sync.ended.nanos_since(sync.began) >= STALL_NANOS && sync.ended >= self.suspended_until {
             self.record_stall(sync.ended);
         }
-        // On a lagging follower, several updates of one group may come from a single sequential client.
+        // Pace only writes of several groups. On a lagging follower, even several updates of one group may come from a
+        // single sequential client.
         let waits = is_small && sync.is_shared && self.interval_nanos > STEP_NANOS;
         self.next = waits.then(|| sync.began.plus_nanos(self.interval_nanos));
     }
@@ -69,7 +70,8 @@ impl SyncPace {
         }
     }
 
-    /// The earliest time for the next write, once after each sync.
+    /// Takes the earliest time at which the next write may begin. Returns `None` until the next sync is recorded, or if
+    /// no delay is needed.
     pub(super) fn take_next(&mut self) -> Option<Time> {
         self.next.take()
     }

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - A batch's messages are sent, and its worker is notified, only once it and all earlier batches are durable.
-//! - Nothing is released after the store's first failure.
+//! - After the store's first failure, no held message is sent and no batch is reported as durable.
 
 use crate::config::{HOUSEKEEPING_NANOS, UNSYNCED_BYTES_MAX};
 use crate::group::admin::Reply;
@@ -38,9 +38,9 @@ const PRESSURE_PERCENT_MAX: u32 = 300;
 /// The journal size, in percent of its bound, above which appends are refused too. This threshold is higher, so that
 /// hosts full of their own proposals can still replicate and commit them.
 const FLOOD_PERCENT: u32 = 2 * PRESSURE_PERCENT_MAX;
-/// To refuse appends, the journal must also be this many times the log memory limit. Uncommitted entries are in memory,
-/// so most of such a journal can be checkpointed without peers, and hosts that refuse each other's appends cannot
-/// deadlock.
+/// Appends are refused only if the journal is also larger than this many times the log memory limit. All uncommitted
+/// entries are in memory, so most of such a journal is committed, and can be checkpointed without help from peers. So
+/// hosts that refuse each other's appends cannot deadlock.
 const FLOOD_TIMES_MEMORY: u64 = 8;
 
 /// The writes of one worker's round, and the messages that wait for them.
@@ -82,13 +82,15 @@ pub struct LogWriter<L: LogDb> {
     inbox: Arc<WriterInbox>,
     spawner: Arc<dyn Spawner>,
     taken: Vec<SealedBatch>,
-    /// The batches that were taken and are left for the next round, behind many first writes.
+    /// The batches that were taken from the inbox but postponed to the next round, because this round has reached
+    /// `FIRST_WRITES_MAX`.
     unsubmitted: VecDeque<SealedBatch>,
     waiting: VecDeque<Waiting>,
     submitted: Seq,
     last_submit: Time,
     pace: SyncPace,
-    /// When to send the acknowledgements that no step worker has taken.
+    /// When the log writer itself sends the acknowledgements that it has left to the step workers, if they are still
+    /// unsent.
     acks_due: Option<Time>,
     stated: bool,
     next_housekeeping: Time,
@@ -146,7 +148,7 @@ impl<L: LogDb> LogWriter<L> {
             // A batch without updates waits for the preceding batches.
             let groups = batch.updates.first().zip(batch.updates.last()).map(|(first, last)| [first.group, last.group]);
             if groups.is_some() {
-                // Published first, because submitting the write may block.
+                // Publish the write's start time before submitting the write, because submitting may block on the disk.
                 let since = self.waiting.front().map_or(now, |w| w.since);
                 self.host.peers.writing_since.store(since.0.max(1), Ordering::Relaxed);
                 self.submitted = self.log.submit(batch.updates);
@@ -198,8 +200,8 @@ impl<L: LogDb> LogWriter<L> {
         self.pace.take_next().filter(|_| self.host.config.sync_pacing)
     }
 
-    /// Chooses a step worker to send the acknowledgements of the first `durable` batches, if a worker is likely to have
-    /// frames of its own. For a lone write, the handoff would only add a wake-up.
+    /// Chooses a step worker to send the acknowledgements of the first `durable` batches together with its own frames.
+    /// Returns `None` if no worker is likely to have frames to send, since the handoff would then only add a wake-up.
     fn ack_sender(&self, durable: usize) -> Option<usize> {
         let is_busy = |batch: &Waiting, worker| {
             let has_several = self.waiting.len() > 1 || batch.groups.is_some_and(|[first, last]| first != last);
@@ -208,7 +210,8 @@ impl<L: LogDb> LogWriter<L> {
         self.waiting.range(..durable).find_map(|batch| batch.worker.filter(|worker| is_busy(batch, *worker)))
     }
 
-    /// Releases the durable batches. Sends one frame per host and lane, and wakes each worker at most once.
+    /// Sends the held messages of the durable batches, and reports those batches as durable. Sends one frame per host
+    /// and lane, and wakes each worker at most once.
     fn release(&mut self, through: Seq) {
         let durable = self.waiting.iter().take_while(|w| w.seq <= through).count();
         let (mailboxes, sender) = (&self.host.mailboxes, self.ack_sender(durable));
@@ -230,7 +233,8 @@ impl<L: LogDb> LogWriter<L> {
             if let Some(worker) = batch.worker {
                 let inbox = self.host.mailboxes.step(worker);
                 let wanted = inbox.durable.reached(batch.worker_seq);
-                // Under pressure, other workers wait for this one to release its unsynced bytes.
+                // With many unsynced bytes, wake the worker anyway: other workers may have paused proposals until this
+                // worker subtracts its batch from the host's total.
                 let much = self.host.budgets.unsynced_bytes() > UNSYNCED_BYTES_MAX / 2;
                 self.touched[worker] |= wanted || much;
             }
@@ -262,8 +266,8 @@ impl<L: LogDb> LogWriter<L> {
         if let Some(job) = self.log.background_job() {
             self.spawner.spawn(job);
         }
-        // Rewrites wait for a backlog to clear. Otherwise rewrites would delay the votes needed to commit the log tails
-        // that pin old segments.
+        // Postpone rewrites while the writer has a backlog. A log tail pins an old segment until it is committed, and
+        // rewrites would delay the votes that the commit needs.
         let has_backlog = self.waiting.front().is_some_and(|batch| now.nanos_since(batch.since) > HOUSEKEEPING_NANOS);
         for group in if has_backlog { Vec::new() } else { self.log.pinned() } {
             tracing::debug!(%group, "group's hard state or log tail pins the oldest journal segment");
@@ -316,7 +320,7 @@ impl<L: LogDb> LogWriter<L> {
         self.host.incarnations.reached(progress.place);
         self.measure_sync(progress.durable_through);
         self.release(progress.durable_through);
-        // First, so that no job starts on a full disk without knowing it.
+        // Check the free space before housekeeping, so that no background job starts unaware that the disk is full.
         self.poll_disk_space(now);
         self.housekeeping(now, progress.in_flight)?;
         let (quiesced, registry) = (&self.host.peers.quiesced, &self.host.registry);
@@ -355,7 +359,7 @@ impl<L: LogDb> LogWriter<L> {
         Ok(())
     }
 
-    /// The store, for checkers.
+    /// The log store, for the checkers of tests to inspect.
     pub fn log(&self) -> &L {
         &self.log
     }
@@ -370,7 +374,7 @@ impl<L: LogDb> Worker for LogWriter<L> {
         match self.round(now) {
             Ok(work) => work,
             Err(error) => {
-                // Permanent: no waiting batch is ever released.
+                // The failure is permanent, so no waiting batch will ever be reported as durable.
                 self.failed = true;
                 self.waiting.clear();
                 self.unsubmitted.clear();

@@ -1,6 +1,7 @@
 //! The acknowledgements that the log writer leaves to the step workers, which send them together with their own frames.
 //!
-//! Invariant: each frame is taken once. The log writer takes back what no worker has taken in time.
+//! Invariant: each frame is taken once. If no step worker takes a frame in time, the log writer sends that frame
+//! itself.
 
 use crate::util::sync::{AtomicBool, Mutex, Ordering};
 use bytes::Bytes;
@@ -14,7 +15,7 @@ pub(crate) struct Acks {
 }
 
 impl Acks {
-    /// Returns whether earlier frames were waiting.
+    /// Queues a frame. Returns whether earlier frames were already queued.
     pub(crate) fn add(&self, to: HostId, frame: Bytes) -> bool {
         let mut frames = self.frames.lock();
         frames.push((to, frame));

@@ -90,7 +90,7 @@ impl ApplyInbox {
     /// The replicas whose state machines are in use.
     pub fn in_use(&self) -> Vec<(GroupId, ReplicaId)> {
         let mut in_use = self.queue.in_use();
-        // Jobs that have ended since the worker's last round.
+        // Omit the replicas whose jobs have ended since the worker's last round, which the queue still lists.
         let done = self.done.lock();
         in_use.retain(|&(group, replica)| !done.iter().any(|(s, _)| (s.group, s.replica) == (group, replica)));
         in_use

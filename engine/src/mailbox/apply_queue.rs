@@ -5,13 +5,14 @@
 //!
 //! Invariants:
 //! - One runner owns the queue. It checks ownership and takes a task under one lock, so a replaced runner takes none.
-//! - A group has one holder. Replacing a runner atomically marks its group as busy; the group's new tasks wait for the
-//!   replaced runner, which takes them when its call returns.
-//! - A runner that is replaced in a concurrent lookup does not hold its group. It only finishes that *side lookup*.
+//! - At most one *holder* has exclusive use of a group's state machine. Replacing a runner atomically marks its group
+//!   as busy. The group's new tasks then wait for the replaced runner, which runs them when its call returns.
+//! - A runner that is replaced during a concurrent lookup does not become its group's holder. It only finishes that
+//!   lookup, which is then called a *side lookup*.
 //! - A group's order is preserved: items that a runner puts back to wait for a pool job precede the items queued
 //!   meanwhile.
-//! - A preempted group leaves the task queue with all of its items. Such groups take turns, one per round, so the other
-//!   groups wait for one time slice however long the backlogs are.
+//! - A group that has used up its time slice is *preempted*: all of its items are moved out of the task queue. One
+//!   preempted group runs per round, so the other groups wait for only one time slice, however long the backlogs are.
 //! - The lock is never held while a state machine is called or dropped.
 //!
 //! The normal path reads no clock and takes one lock per task, contended only by the watchdog.
@@ -24,7 +25,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The most side lookups of one worker. A further long lookup holds its group, and so all the group's later lookups.
+/// The most side lookups that one worker runs at a time. A long lookup beyond this limit keeps its group busy, which
+/// also blocks the group's later lookups.
 const SIDE_LOOKUPS_MAX: usize = 16;
 
 /// Identifies one incarnation of a replica, by its IDs and address.
@@ -46,15 +48,16 @@ impl ReplicaKey {
 enum Holder {
     /// A job of the pool: a recovery, or a save under the machine's lock.
     Job(Arc<GroupShared>),
-    /// Open views, which must end before the next item.
+    /// Views of the state machine are still being saved, exported or streamed, and the next item must wait for them.
     Views(Arc<GroupShared>),
     /// Nobody: the group has used its time slice and waits for its turn.
     Preempted(Arc<GroupShared>),
-    /// A runner that was replaced while it called the state machine. That runner still holds the replica.
+    /// A runner that was replaced while it called the state machine. That runner keeps exclusive use of the state
+    /// machine.
     Runner {
         /// The runner's number.
         of: u64,
-        /// A job that the runner started has ended before the runner began to wait for it.
+        /// Whether a pool job that this runner started has already ended, before the runner began to wait for the job.
         job_ended: bool,
     },
 }
@@ -69,7 +72,7 @@ struct Busy {
 struct State {
     /// The number of the runner that owns the queue.
     owner: u64,
-    /// Tasks begun.
+    /// The number of tasks that have begun.
     begun: u64,
     /// How often an owner has finished a task or found the queue empty. Replacing an owner does not count as progress.
     progress: u64,
@@ -79,7 +82,8 @@ struct State {
     current: Option<ReplicaKey>,
     /// Whether the running task has a lookup that locks the state machine.
     has_lookup: bool,
-    /// Set while the queue's owner runs a concurrent lookup. Holds the rest of the owner's task, if any.
+    /// `Some` while the queue's owner runs a concurrent lookup. The inner value is the remaining items of the owner's
+    /// task, if any.
     behind_lookup: Option<Option<ApplyTask>>,
     /// The side lookups, each with its runner.
     side_lookups: Vec<(u64, Call)>,
@@ -111,7 +115,8 @@ pub(crate) struct Call {
     pub(crate) begun: u64,
     pub(crate) who: ReplicaKey,
     pub(crate) has_lookup: bool,
-    /// The call is a concurrent lookup that can become a side lookup.
+    /// Whether the call is a concurrent lookup that may continue as a side lookup, while a new runner takes over the
+    /// queue.
     pub(crate) can_step_aside: bool,
 }
 
@@ -169,7 +174,7 @@ impl State {
         }
         let Some(at) = self.busy_at(ReplicaKey::of(shared)) else { return };
         match &mut self.busy[at].holder {
-            // The runner checks this before it waits.
+            // The replaced runner checks `job_ended` before it waits for the job.
             Holder::Runner { job_ended, .. } => *job_ended |= job == MachineJob::Alone,
             Holder::Preempted(_) => {}
             Holder::Job(_) if job != MachineJob::Alone => {}
@@ -258,8 +263,8 @@ impl ApplyQueue {
         Next::Nothing
     }
 
-    /// Parks `items` and the group's queued tasks until the group's turn. Returns the items if `runner` was replaced,
-    /// since that runner then has a thread to itself.
+    /// Sets aside `items` and the group's queued tasks until it is this group's turn among the preempted groups.
+    /// Returns the items instead if `runner` was replaced, since that runner's thread then serves only this group.
     pub(crate) fn preempt(
         &self,
         runner: u64,
@@ -329,7 +334,8 @@ impl ApplyQueue {
         queue.current.map(|who| Call { begun: queue.begun, who, has_lookup, can_step_aside })
     }
 
-    /// Takes the `items` that follow a concurrent lookup, unless `runner` was replaced.
+    /// Stores the `items` that follow a concurrent lookup in the queue, so that a successor can run them if the lookup
+    /// takes long. Does nothing if `runner` was replaced.
     pub(crate) fn begin_lookup(&self, runner: u64, shared: &Arc<GroupShared>, items: &mut ApplyItems) {
         let mut queue = self.0.lock();
         if queue.owner == runner {
@@ -358,12 +364,12 @@ impl ApplyQueue {
         self.0.lock().side_lookups.iter().any(|(_, running)| *running == call)
     }
 
-    /// Replaces the runner if it is still in `call`, and returns the successor's number. A call ends when its group is
-    /// handed to a job.
+    /// Replaces the runner if it is still executing `call`, and returns the new runner's number. A call counts as ended
+    /// once the runner has handed its state machine to a pool job.
     pub(crate) fn replace(&self, call: Call) -> Option<u64> {
         let mut queue = self.0.lock();
-        // The runner has already released a group that waits for a job or views. Marked busy twice but released once,
-        // the group would wait forever.
+        // If the group waits for a job or for views, the runner has already let go of it. Marking the group as busy a
+        // second time would block it forever, because it would be released only once.
         if queue.busy_at(call.who).is_some() && !plant::is("waiting-group-held-twice") {
             return None;
         }
@@ -395,8 +401,9 @@ impl ApplyQueue {
         queue.owner
     }
 
-    /// Gives a replaced runner its group's new items. If there are none, or a job holds the group, the group returns to
-    /// the queue's owner. If that owner has since stalled in the same group, this runner must not release the group.
+    /// Returns the items that were queued for a replaced runner's group during the runner's call. If there are none, or
+    /// a pool job is using the state machine, the queue's owner runs the group's tasks from now on. If a later runner
+    /// has since stalled in the same group, that runner is the holder, and this call changes nothing.
     pub(crate) fn give_back(&self, runner: u64, shared: &Arc<GroupShared>) -> Option<ApplyItems> {
         let mut queue = self.0.lock();
         let at = queue.busy_at(ReplicaKey::of(shared))?;
@@ -486,7 +493,7 @@ impl ApplyQueue {
     /// Drops all tasks and waiting replicas, after the runners and jobs have ended.
     pub(crate) fn clear(&self) {
         let mut queue = self.0.lock();
-        // Replaced runners stay replaced.
+        // Keep the owner's number, so that runners that were replaced cannot own the queue again.
         let side_lookups = std::mem::take(&mut queue.side_lookups);
         let empty = State { owner: queue.owner, begun: queue.begun, side_lookups, ..State::default() };
         let gone = std::mem::replace(&mut *queue, empty);

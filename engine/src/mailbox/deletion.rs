@@ -10,7 +10,7 @@ pub struct StoppedForDeletion {
     pub state: LastState,
     /// The last index that the replica handed to its apply worker, and the last index in its log.
     pub progress: (Index, Index),
-    /// A split had not ended.
+    /// Whether a split of the group was still in progress.
     pub is_splitting: bool,
 }
 
@@ -21,7 +21,7 @@ pub struct LastState {
     pub replica: ReplicaId,
     /// The replica's effective membership.
     pub membership: Membership,
-    /// The members that may have forgotten entries.
+    /// The members that are fenced, because they may have lost entries that they had acknowledged.
     pub fenced: Vec<ReplicaId>,
     /// Whether the replica's log may hold a later membership change.
     pub may_change: bool,

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 /// The approximate sizes of a completion with one small result, and of a batch of reads. They are constants so that
-/// using them needs no loop.
+/// prefetching these objects compiles to code without a loop.
 const COMPLETION_BYTES: usize = 128;
 const READS_BYTES: usize = 48;
 
@@ -38,7 +38,7 @@ const READS_BYTES: usize = 48;
 pub enum Command {
     /// Load the next replica from the worker's arrival channel.
     Start,
-    /// Begin an unseated replica, from this snapshot if any.
+    /// Let a replica that was waiting for its seat begin to run, from this snapshot if one is given.
     Seat(Arc<GroupShared>, Option<Box<SnapshotRecord>>),
     /// Stop an unseated replica for this reason.
     RefuseSeat(Arc<GroupShared>, String),
@@ -57,13 +57,14 @@ pub enum Command {
     RemoveData(GroupId, Reply<()>),
     /// Write the tombstone of a replica whose removal has begun.
     Tombstone(GroupId, ReplicaId, Reply<()>),
-    /// List the groups that depend on this host.
+    /// List the groups that this worker's replicas lead, and the groups that would lose their quorum without this host.
     Survey(Reply<DrainSurvey>),
     /// A client's admin request.
     Request(Arc<GroupShared>, AdminRequest),
     /// Report the replica's status, without waking it.
     Status(Arc<GroupShared>, Reply<ReplicaStatus>),
-    /// Summarize a page of replicas from this slot on, and name the first slot of the next page.
+    /// Summarize one page of replicas, starting at this slot of the worker's table. The reply includes the first slot
+    /// of the next page.
     Summarize(u32, Reply<(Vec<GroupSummary>, Option<u32>)>),
     /// Pin the replica's state.
     Pin(Arc<GroupShared>, Reply<Arc<StatePin>>),
@@ -92,7 +93,7 @@ pub enum Command {
     Deliver {
         /// The recipient.
         shared: Arc<GroupShared>,
-        /// The snapshot's history.
+        /// The epoch and fingerprint of the group that the snapshot comes from.
         history: History,
         /// The host that it came from.
         from: HostId,
@@ -105,17 +106,17 @@ pub enum Command {
     SplitApplied(Arc<GroupShared>, Index, Box<SplitOutcome>),
     /// Start the first election of a split's child, which was created in this term.
     Campaign(Arc<GroupShared>, Term),
-    /// Set the flag once the writes that this worker or a start has submitted so far are durable.
+    /// Set the flag once all writes submitted so far are durable, both this worker's and those of starting replicas.
     Barrier(Arc<AtomicBool>),
     /// A stopped replica's state machine has closed its storage.
     StorageClosed(Arc<GroupShared>),
-    /// A state machine of this group has stalled, so no request may wait for its replica to stop.
+    /// A state machine of this group has stalled, so refuse the requests that wait for the group's replica to stop.
     RefuseStopWaiters(GroupId),
     /// An apply call of this replica has stalled (true) or resumed (false).
     MachineStalled(Arc<GroupShared>, bool),
     /// An event from the failure detector.
     Peer(PeerEvent),
-    /// A cold read is done.
+    /// A read of uncached entries from the log store has finished.
     Fetched {
         /// The replica that asked.
         shared: Arc<GroupShared>,
@@ -168,7 +169,7 @@ pub enum PeerEvent {
     Restarted(HostId),
     /// The peer has started replicas, so a stopped member may be back.
     Started(HostId),
-    /// Send the peer the quiesced groups in these buckets.
+    /// Send the peer a list of the quiesced groups that hash to these buckets.
     List {
         /// The host.
         to: HostId,
@@ -176,10 +177,11 @@ pub enum PeerEvent {
         led: u64,
         /// The bucket mask for local followers.
         followed: u64,
-        /// The request count, which selects a different part of an oversized list each time.
+        /// The number of lists requested so far. If a list is too long to send, this selects a different part of it
+        /// each time.
         turn: u64,
     },
-    /// The peer's quiesced groups, to compare.
+    /// The peer's list of quiesced groups, which the worker compares with its own replicas.
     Check(HostId, Side, Arc<Vec<QuiescedGroup>>),
     /// Groups whose state differs on the peer.
     Differing(Arc<Vec<GroupId>>),
@@ -249,7 +251,7 @@ pub type RunPart = (Run, Option<Waiter>, Index);
 pub enum ApplyItem {
     /// Apply a committed run, and resolve its waiter.
     Run(Run, Option<Waiter>),
-    /// Continue a run.
+    /// Apply the rest of a partly applied run.
     Resume(Box<RunPart>),
     /// Continue a run after a delay, because the state machine has deferred the next command for this reason.
     Defer(Box<(RunPart, String)>),
@@ -259,7 +261,7 @@ pub enum ApplyItem {
     Reads(Index, Box<dyn AnyReads>),
     /// Save a snapshot at this point.
     Save(Box<SaveTask>),
-    /// Give a pin the state as it is at this point.
+    /// Capture the state machine's current state for a pin.
     Capture(Box<(Arc<StatePin>, SnapshotMeta)>),
     /// Send a follower the state as it is at this point.
     Stream(Box<SendTicket>),
@@ -321,6 +323,6 @@ pub enum MachineJob {
 pub struct Waiter {
     /// The chunk's results.
     pub results: Arc<dyn AnyCompletion>,
-    /// The slot of the run's first entry.
+    /// The position in `results` that belongs to the run's first entry.
     pub first_slot: u32,
 }

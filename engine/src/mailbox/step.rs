@@ -4,7 +4,8 @@
 //! - Each item is taken exactly once, in order per producer and queue.
 //! - A sleeping worker is woken after the push. For frames, the poller wakes it once per poll.
 //! - Queued frames are bounded in bytes. Checking before adding is safe because only one thread polls.
-//! - An item that races with the worker's exit is dropped, failing its request, by whichever side comes second.
+//! - If an item is queued while the worker exits, either the producer or the worker drops it, whichever acts last.
+//!   Dropping the item fails its request.
 
 use crate::config::INBOX_BYTES_MAX;
 use crate::mailbox::{Command, InFrame};
@@ -49,8 +50,8 @@ impl WorkerInbox {
         }
     }
 
-    /// Lists a replica that became ready. The first listed replica wakes the worker, which may leave the list for a
-    /// later round.
+    /// Adds a replica to the ready list. Only the first replica on the list wakes the worker, which may postpone
+    /// handling the list to a later round.
     pub fn ready(&self, at: SlotRef) {
         if plant::is("woken-before-it-is-left") {
             return self.notifier.after(|| self.ready.lock().push(at));
@@ -63,7 +64,7 @@ impl WorkerInbox {
         }
     }
 
-    /// Appends the replicas that are listed.
+    /// Moves the ready list to the end of `out`.
     pub fn take_ready(&self, out: &mut impl Extend<SlotRef>) {
         out.extend(self.ready.lock().drain(..));
     }
@@ -88,7 +89,7 @@ impl WorkerInbox {
             self.has_commands.store(false, Ordering::SeqCst);
             return commands;
         }
-        // Cleared first, so that a command queued after the drain sets it again.
+        // Clear the flag before draining, so that a command that is queued after the drain leaves the flag set.
         if !self.has_commands.swap(false, Ordering::SeqCst) {
             return Vec::new();
         }
@@ -120,7 +121,8 @@ impl WorkerInbox {
         true
     }
 
-    /// Swaps the waiting frames into `out`, which is empty. They count as waiting until [`WorkerInbox::frame_done`].
+    /// Swaps the queued frames into `out`, which must be empty. Their bytes count against the inbox's limit until
+    /// [`WorkerInbox::frame_done`].
     pub fn take_frames(&self, out: &mut Vec<InFrame>) {
         std::mem::swap(&mut *self.frames.lock(), out);
     }
@@ -140,8 +142,8 @@ impl WorkerInbox {
         self.rounds.store((self.rounds.load(Ordering::Relaxed) | 1) + u64::from(!in_round), Ordering::Relaxed);
     }
 
-    /// If the worker has work, a number that changes with each of its rounds. `has_calls` says whether calls wait for
-    /// it.
+    /// Returns a number that changes with each of the worker's rounds, or `None` if the worker has no work. `has_calls`
+    /// says whether the worker's executor has queued jobs.
     pub(crate) fn progress(&self, has_calls: bool) -> Option<u64> {
         let rounds = self.rounds.load(Ordering::Relaxed);
         let has_input = has_calls || self.frame_bytes() > 0 || self.has_commands.load(Ordering::Relaxed);

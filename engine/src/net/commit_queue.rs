@@ -1,7 +1,8 @@
 //! The commit indexes that are waiting to be sent to one host.
 //!
-//! Every append carries the commit index, so a group's next append makes a separate message redundant, and saves its
-//! follower a visit. The delay grows with the number of groups that wait, since each is then written less often.
+//! Every append carries the commit index, so a group's next append makes a separate commit message unnecessary, and the
+//! follower has one message less to handle. The delay grows with the number of waiting groups, because with more groups
+//! each group's next append tends to come later.
 //!
 //! Invariant: a queued index is sent, or superseded by a message with an index at least as high, within the longest
 //! delay.
@@ -46,10 +47,10 @@ impl Commit {
 /// At most one commit index per group, oldest first.
 #[derive(Default)]
 pub(super) struct CommitQueue {
-    /// The commit indexes, each with the time at which it was queued. A removed index leaves a gap, though never at the
-    /// front.
+    /// The commit indexes, each with the time at which it was queued. Removing an index leaves `None` in its place. The
+    /// front item is never `None`.
     queue: VecDeque<(Time, Option<Commit>)>,
-    /// The groups' positions, which count the `popped` items too.
+    /// Each group's index in `queue` plus `popped`, so that popping the front changes no stored position.
     positions: AHashMap<GroupId, usize>,
     popped: usize,
 }
@@ -87,7 +88,7 @@ impl CommitQueue {
         self.queue.iter_mut().rev().take_while(|(since, _)| *since == NEVER).for_each(|(since, _)| *since = now);
     }
 
-    /// The current delay, given its bound.
+    /// How long commit indexes are delayed at present, which is at most `nanos_max`.
     pub(super) fn delay_nanos(&self, nanos_max: u64) -> u64 {
         let further = self.positions.len().saturating_sub(1) as u64;
         (DELAY_NANOS_MIN + further * DELAY_NANOS_PER_GROUP).min(nanos_max)

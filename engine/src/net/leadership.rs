@@ -2,7 +2,7 @@
 //!
 //! Balancing is diffusion: a host divides its surplus of leaders over a peer by the number of balancing hosts, and
 //! gives that peer one share. If all hosts share groups, one plan evens them out. Plans are made at random times and
-//! from fresh counts, so that hosts rarely fill the same gap twice.
+//! from fresh counts, so that two hosts rarely give leaders to the same peer based on the same outdated count.
 //!
 //! Invariants: a fit host that does not balance sends nothing. A leader moves only to a host with at least two fewer
 //! leaders, so moves end and a balanced cluster quiesces.
@@ -71,7 +71,8 @@ impl LeadershipExchange {
             });
             let mut peers = host.peers.sharing();
             if health.cause() == Some(HealthCause::SnapshotsStalled) {
-                // A joining replica learns its members only from the snapshot.
+                // Also tell the hosts of snapshot transfers. A joining replica does not know its group's members until
+                // it has the snapshot, so `sharing` may omit them.
                 peers.extend(host.transfers.list().iter().map(|transfer| transfer.host));
                 peers.sort_unstable();
                 peers.dedup();
@@ -108,7 +109,7 @@ fn plan(own: u32, peers: &[(HostId, u32)], tolerance_percent: u32) -> BTreeMap<H
     let (hosts, mut left, mut quotas) = (peers.len() as u32 + 1, own, BTreeMap::new());
     for (host, leaders) in peers {
         let is_tolerated = u64::from(own) * 100 <= u64::from(leaders) * (100 + u64::from(tolerance_percent));
-        // No move may leave the peer with more than this host keeps.
+        // Limit the quota so that the peer never ends up with more leaders than this host keeps.
         let quota = (own.saturating_sub(leaders) / hosts).max(1).min(left.saturating_sub(leaders) / 2);
         if quota > 0 && !is_tolerated {
             left -= quota;

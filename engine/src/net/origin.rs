@@ -8,7 +8,7 @@ use longboat_raft::{Fingerprint, GroupId, History, HostId, Membership};
 use longboat_transport::Transport;
 use longboat_transport::wire::{HOST_ITEMS_MAX, HostMessage, OriginNotice};
 
-/// The history that a peer's history must not conflict with.
+/// The epoch and fingerprint with which a peer's are compared, in order to detect a different origin.
 ///
 /// A replica that was bootstrapped without a fingerprint expects the fingerprint of its initial members. The replica
 /// does not put that fingerprint on its messages, because the members of such a group may have been started with
@@ -42,7 +42,8 @@ pub(crate) fn notice(state: &GroupState) -> OriginNotice {
     }
 }
 
-/// The notice of the group's stopped replica, if its history conflicts with `theirs`.
+/// Builds the origin notice for the group's stopped replica, if that replica's epoch and fingerprint conflict with
+/// `theirs`.
 pub(crate) fn stored_notice(host: &HostShared, group: GroupId, theirs: History) -> Option<OriginNotice> {
     let has_members = |state: &&GroupState| state.snapshot.is_some() || !state.bootstrap.membership.hosts.is_empty();
     let mut own = None;

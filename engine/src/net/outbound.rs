@@ -13,8 +13,8 @@ use longboat_transport::wire::{HostMessage, OriginNotice, StoppedReplica};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How often an append queue with waiting groups is checked. Room also appears without an acknowledgement: with time,
-/// and when a replica is unloaded.
+/// How often an append queue with waiting groups is polled. Polling is needed because the append window can gain room
+/// without an acknowledgement: as time passes, and when a replica is unloaded.
 const QUEUE_POLL_NANOS: u64 = 20_000_000;
 
 /// Collects a round's early messages, and tracks the entries that could not be sent.
@@ -23,7 +23,7 @@ pub(crate) struct Outbound {
     early: Outbox,
     pub(crate) read_checks: ReadChecks,
     unsent: Vec<(GroupId, Unsent)>,
-    /// The buffer that is swapped with the buffer of the log writer's acknowledgements.
+    /// A reusable buffer for taking over the acknowledgements that the log writer has left to the step workers.
     acks: Vec<(HostId, Bytes)>,
     /// The peers whose append queues may have waiting groups.
     watched: Vec<Arc<Peer>>,
@@ -109,7 +109,8 @@ impl Outbound {
 
     /// Sends the queued messages. Returns the entries that did not leave this host.
     ///
-    /// A host whose poller has stalled receives nothing. It sends nothing either, or its peers would never suspect it.
+    /// Nothing is sent while this host's poller is stalled. The host then receives nothing, and its peers would never
+    /// suspect it if it kept sending.
     pub(crate) fn flush(&mut self, now: Time, host: &HostShared) -> Vec<(GroupId, Unsent)> {
         let transport = (!host.has_stalled_poller(now)).then_some(&*self.transport);
         self.read_checks.flush(&mut self.early);

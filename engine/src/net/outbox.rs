@@ -5,8 +5,8 @@
 //! check.
 //!
 //! Urgent commit indexes, acknowledgements and the messages of reads are *lane-free*: they need no ordering. They
-//! normally take the control lane. They share the system call of a small bulk frame instead if the control lane has no
-//! other messages and the link is clear.
+//! normally travel on the control lane. To save a system call, they are written together with a small bulk frame
+//! instead, if the control lane has no other messages and the bulk lane has no backlog.
 //!
 //! Invariant: appends to a host leave in order and without gaps. Once a bulk frame is dropped, the round's later bulk
 //! frames to that host are dropped too. All dropped entries are reported.
@@ -24,11 +24,11 @@ use longboat_transport::{Lane, Sent, Transport};
 /// The size at which a frame is finished before the round ends.
 const FRAME_FLUSH_BYTES: usize = 1 << 20;
 
-/// The size up to which a bulk frame takes lane-free messages along. Sending it takes about as long
-/// as a system call for a second frame.
+/// The largest bulk frame with which lane-free messages are written together. Sending that many bytes takes about as
+/// long as the system call for a separate frame.
 const SHARED_FRAME_BYTES: usize = 64 << 10;
 
-/// How long a host is exempt from the delay after a request.
+/// How long commit indexes are sent to a host without delay, after a request from that host.
 const PROMPT_NANOS: u64 = 100_000_000;
 
 /// A finished frame and its destination.
@@ -42,7 +42,7 @@ pub struct OutFrame {
     pub parts: Parts,
     /// Whether the frame has only lane-free messages. Such a frame has only one part.
     pub(crate) is_lane_free: bool,
-    /// Where a bulk frame begins in its host's `entries`.
+    /// For a bulk frame, the index in `HostOut::entries` of the frame's first message with entries.
     first_entry: usize,
 }
 
@@ -108,7 +108,8 @@ impl Unsent {
 struct HostOut {
     host: HostId,
     control: FrameBuilder,
-    /// Finished lane-free frames, and the lane of the frame that takes them along, if there is one.
+    /// The finished frames of lane-free messages, and the lane of the frame with which they will be written, if there
+    /// is one.
     lane_free: Vec<Bytes>,
     carrier: Option<Lane>,
     /// The control frame has messages that are not lane-free.
@@ -202,8 +203,8 @@ impl HostOut {
         self.is_prompt = now < self.prompt_until;
     }
 
-    /// If a frame is sent anyway or a commit index is due, adds the commit indexes that have waited for half of the
-    /// delay.
+    /// If a frame is sent anyway or some commit index is due, adds to the bulk frame all commit indexes that have
+    /// waited for at least half of the delay.
     fn release_commits(&mut self, now: Time, nanos_max: u64, can_share: bool, frames: &mut Vec<OutFrame>) {
         self.commits.end_round(now);
         let delay = if self.is_prompt { 0 } else { self.commits.delay_nanos(nanos_max) };
@@ -240,9 +241,11 @@ impl Outbox {
     /// The lane on which a message travels: bulk never delays control.
     fn lane(message: &Message) -> Lane {
         match &message.body {
-            // An empty append that overtook entries would be rejected, and the entries would be sent again.
+            // Even an empty append uses the bulk lane. If it overtook earlier entries, the follower would reject it,
+            // and the leader would send those entries again.
             Body::Append { .. } => Lane::Bulk,
-            // A query about forwarded runs must follow them.
+            // `CloseForwards` asks about runs that were forwarded earlier, so it must use their lane and arrive after
+            // them.
             Body::Forward(_) | Body::CloseForwards { .. } => Lane::Bulk,
             _ => Lane::Control,
         }
@@ -372,7 +375,8 @@ impl Outbox {
     }
 
     /// Sends everything except delayed commit indexes, and adds the entries that were dropped to `unsent`. Without a
-    /// transport, everything is dropped. Appends wait for the links to the hosts that are `paced`.
+    /// transport, everything is dropped. `is_paced` says whether appends are queued for a host, in which case its bulk
+    /// lane carries no lane-free messages.
     pub(crate) fn send(
         &mut self,
         now: Time,

@@ -5,7 +5,8 @@
 //! heartbeat response would prove the same. No clock is involved. If the sums differ, the reads fall back to
 //! heartbeats.
 //!
-//! Invariant: an exchange is sent after the reads that carry its number have arrived.
+//! Invariant: a read check is sent only after all reads that rely on it have arrived, so its reply proves leadership
+//! for them.
 
 use crate::net::host_numbers::HostNumbers;
 use crate::net::outbox::Outbox;
@@ -36,7 +37,7 @@ impl ReadChecks {
         Self { open, due: Vec::new(), waiting: Vec::new(), numbers: HostNumbers::default() }
     }
 
-    /// The number of the exchange that reads join now.
+    /// The number of the next read check, which will confirm the reads that arrive now.
     pub(crate) fn number(&self) -> u64 {
         self.open.number
     }
@@ -64,8 +65,8 @@ impl ReadChecks {
         }
     }
 
-    /// The next replica for which `host`'s reply to exchange `number` counts. The reply also counts for earlier
-    /// exchanges.
+    /// Takes the next replica whose reads are answered by the reply of `host` to exchange `number`. That reply also
+    /// answers all earlier exchanges.
     #[inline]
     pub(crate) fn next_answered(&mut self, host: HostId, number: u64) -> Option<SlotRef> {
         let nth = self.position(host);

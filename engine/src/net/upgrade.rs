@@ -1,4 +1,5 @@
-//! Finalizes the feature level at which a cluster's oldest store was created, since there is nothing to roll back to.
+//! Automatically finalizes the feature level at which the cluster's oldest store was created. This is safe because no
+//! store has ever run at a lower level, so there is no older release to roll back to.
 //!
 //! A new host cannot tell at first whether it is joining an old cluster. It waits until it shares a group with a peer
 //! and is connected to all known hosts.
@@ -24,7 +25,7 @@ pub(crate) fn finalize_new_cluster(host: &HostShared, transport: &dyn Transport,
         return Some(now.plus_nanos(CHECK_NANOS));
     }
     let lost = host.banned_hosts();
-    // A host may run an older build than the build that created its store.
+    // Try the levels from highest to lowest, since a host may run an older build than the build that created its store.
     let mut outcomes = levels.rev().map(|level| transport.finalize_level(level, Finalizer::Poller, &members, &lost));
     match outcomes.find(|outcome| !matches!(outcome, Err(UpgradeError::OlderBuild(_))))? {
         Ok(()) => None,

@@ -5,8 +5,8 @@ use crate::config::SEATS_LEVEL;
 use std::sync::atomic::Ordering;
 
 impl HostShared {
-    /// Whether the host is empty, and has neither founded nor joined a cluster. A cluster of an older release may have
-    /// no catalog, so a host that has met a store of such a release does not wait for a catalog until the upgrade is
+    /// Whether the host is empty, and has neither founded nor joined a cluster. A cluster that an older release created
+    /// may have no catalog. So if the host knows of a store from such a release, this is false until the upgrade is
     /// finalized.
     pub fn awaits_cluster(&self) -> bool {
         let is_in_older_cluster = || self.finalized_level() < SEATS_LEVEL && self.oldest_store_level() < SEATS_LEVEL;
@@ -21,8 +21,8 @@ impl HostShared {
         self.registry.has_begun(|group| !self.factories.is_catalog(group))
     }
 
-    /// Makes the host begin groups as release 0.1.4 did, until it knows of a catalog. For simulations, and Longboat's
-    /// own tests.
+    /// Lets the host start new groups without a catalog, as release 0.1.4 did, until it learns of a catalog. This is
+    /// for simulations and Longboat's own tests.
     pub fn waive_catalog(&self) {
         self.waives_catalog.store(true, Ordering::SeqCst);
     }

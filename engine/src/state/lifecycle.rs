@@ -24,7 +24,7 @@ impl Lifecycle {
         self.failed.store(true, Ordering::SeqCst);
     }
 
-    /// Returns the reason of the failure to the one caller that is to tell the application.
+    /// Returns the reason for the failure to the first caller only, who must then tell the application.
     pub(super) fn announce(&self) -> Option<String> {
         self.reason.get().cloned().filter(|_| !self.announced.swap(true, Ordering::SeqCst))
     }

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - Recording takes no lock, and a successful request writes only to memory of its own workers.
-//! - A request's latency comes from clock readings that are made anyway: for its deadline, at the start of
-//!   the step worker's rounds, and after each apply item.
+//! - Measuring a request's latency needs no extra clock readings. It reuses the readings that are made for the
+//!   request's deadline, at the start of the step worker's rounds, and after each apply item.
 //! - Nothing recorded here affects the engine's behaviour.
 
 mod slow;
@@ -48,7 +48,8 @@ pub enum Counted {
     SnapshotInstalled,
 }
 
-/// The times of a request. A bare deadline converts to the times of an unmeasured request.
+/// A request's deadline and, if its latency is measured, its submission time. Converting from a `Time` sets only the
+/// deadline.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestTimes {
     pub(crate) deadline: Time,
@@ -85,7 +86,8 @@ struct ApplyShard {
 pub struct Metrics {
     recording: AtomicBool,
     apply: Box<[ApplyShard]>,
-    /// By step worker and [`Operation`], because each chunk of requests holds a reference.
+    /// The failure counters, indexed by step worker and [`Operation`]. They are split up because each chunk of requests
+    /// holds a reference to its counters.
     failures: Box<[[Arc<FailureCounters>; 2]]>,
     /// The latency from which a request is slow.
     slow_nanos: AtomicU64,
@@ -221,7 +223,8 @@ impl GroupShared {
         }
     }
 
-    /// The mark for a chunk whose first request has these times.
+    /// The latency measurement to attach to a chunk whose first request has these times. `None` if that request is not
+    /// measured.
     pub(crate) fn measured(&self, operation: Operation, times: RequestTimes) -> Option<Measured> {
         times.submitted.map(|submitted| Measured::new(submitted, Arc::clone(self.failure_counters(operation))))
     }

@@ -82,7 +82,7 @@ pub struct HostShared {
     pub(crate) machine_closes: MachineCloses,
     /// The memory and disk budgets.
     pub budgets: Budgets,
-    /// The backups for which new commands wait.
+    /// The pauses of new commands that backups have requested.
     pub(crate) holds: flow::holds::Holds,
     /// Whether the host has failed or is closing.
     pub lifecycle: Lifecycle,
@@ -119,13 +119,13 @@ pub struct HostShared {
 }
 
 impl HostShared {
-    /// The host's start count. For a stop notice, read it before looking up the replica, so that a later start has a
-    /// higher count.
+    /// The number of replica starts on this host, with its incarnation. When building a stop notice, read this before
+    /// looking up the replica, so that any later start of the replica has a higher count than the notice.
     pub(crate) fn starts(&self) -> Starts {
         Starts { incarnation: self.config.incarnation, count: self.peers.starts() }
     }
 
-    /// A number that is unique across calls, across hosts and across the histories of the cluster.
+    /// A number that differs between calls, between hosts, and between the cluster's states before and after a restore.
     pub fn nonce(&self) -> u64 {
         stable_hash([self.config.seed, self.config.incarnation, self.clock.now().0])
     }
@@ -218,7 +218,8 @@ impl std::fmt::Debug for HostShared {
 /// Counters of a host.
 #[derive(Debug, Default)]
 pub struct HostCounters {
-    /// Messages for groups or replicas that are not here, or from hosts that do not hold their sender.
+    /// Messages dropped because their group or replica is not on this host, or because the sending replica is not a
+    /// member on the host that they came from.
     pub dropped_unknown: AtomicU64,
     /// Messages of another epoch or origin of their group.
     pub dropped_epoch: AtomicU64,

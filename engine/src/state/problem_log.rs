@@ -1,7 +1,8 @@
 //! Logs the lasting problems of a host's replicas.
 //!
-//! Invariant: whatever the number of groups and workers, a host logs one warning per kind of problem and interval, at
-//! most one line after each that the problem has ended, and a fixed number of state machine failures per interval.
+//! Invariant: whatever the number of groups and workers, a host logs one warning per kind of problem and interval.
+//! After each warning it logs at most one line to say that the problem has ended. It also logs only a fixed number of
+//! state machine failures per interval.
 
 use crate::group::GroupShared;
 use crate::state::HostShared;
@@ -44,7 +45,8 @@ impl ProblemLog {
 }
 
 impl HostShared {
-    /// Records a worker's counts, and logs the problems that are due with one of its replicas as the `example`.
+    /// Stores a worker's problem counts, and logs a warning for each problem whose interval has passed. `example` picks
+    /// the replica that the warning names.
     pub(crate) fn log_problems(
         &self,
         now: Time,
@@ -72,7 +74,7 @@ impl HostShared {
 }
 
 impl GroupShared {
-    /// Logs the failure of the state machine: as an error, or beyond the rate limit for debugging only.
+    /// Logs the failure of the state machine as an error, or at debug level if the rate limit is exceeded.
     pub(crate) fn log_machine_failure(&self, reason: &str) {
         let (group, replica, now) = (self.group, self.replica, self.host.clock.now());
         let nth = {

@@ -5,9 +5,9 @@
 //! groups wait until some call returns. Restarting or removing a stopped replica whose state machine is stalled fails
 //! instead of waiting.
 //!
-//! A lookup cannot be preempted either, and a scan may take seconds. So a *long lookup* loses its worker in the same
-//! way, but after milliseconds and without a report, unless it goes on to stall. A side lookup delays nothing, so it is
-//! reported only much later.
+//! A lookup cannot be preempted either, and a scan may take seconds. So a worker also moves to a spare thread during a
+//! *long lookup*, but after only milliseconds. Nothing is reported unless the lookup goes on to stall. A side lookup
+//! (see `mailbox::apply_queue`) delays no other work, so it is reported as stalled only much later.
 //!
 //! This module only decides; the driver of the workers manages the threads.
 
@@ -83,8 +83,8 @@ impl Stalls {
 
     /// Whether any call has stalled, or has a thread to itself.
     pub(crate) fn has_any(&self) -> bool {
-        // Checked in the order of a long lookup's transitions. Workers ask in each round, and must not wait while a
-        // report is logged.
+        // A long lookup moves from `long_lookups` to `stalled`, so check the lists in that order. Use `try_lock`,
+        // because workers call this in each round and must not wait while a stall is being logged.
         let has_long_lookups = self.long_lookups.try_lock().is_none_or(|lookups| !lookups.is_empty());
         has_long_lookups || !self.stalled.lock().is_empty()
     }
@@ -235,7 +235,8 @@ impl StallWatch {
         for (at, (inbox, seen)) in host.mailboxes.all_apply().iter().zip(&mut self.seen).enumerate() {
             let call = inbox.call();
             if let Some((before, _)) = seen.filter(|&(before, _)| call != Some(before)) {
-                // A replaced worker reports its own return.
+                // A runner that was replaced reports the end of its own stall. Only a stall without a spare thread is
+                // ended here.
                 if host.stalls.is_waited_for(before.call.who) {
                     host.stalls.returned(&host, before.call.who);
                 }

@@ -1,7 +1,7 @@
 //! Asks the step workers for status reports, and adds the reports of the replicas that are not running.
 //!
-//! Invariant: a caller has one request per worker outstanding, so a worker builds one page of summaries per round for
-//! it.
+//! Invariant: a caller has at most one outstanding request per worker, so a worker builds at most one page of summaries
+//! per round for that caller.
 
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
@@ -39,7 +39,7 @@ impl GroupShared {
 
     /// The status of a replica that is not in its worker's table.
     pub(crate) fn unloaded_status(&self) -> ReplicaStatus {
-        // A handle does not tell a quarantine from a requested stop.
+        // The replica's handle does not show whether it was quarantined or stopped on request, so ask the registry.
         let failure = self.host.registry.failure(self.group).filter(|f| f.status.problem == Some(Problem::Quarantined));
         let status = failure.map(|f| f.status).filter(|s| s.replica == self.replica);
         status.unwrap_or_else(|| self.published_status()).with_host_failure(self.host.lifecycle.failure())
@@ -64,7 +64,8 @@ impl HostShared {
         Ok(pending)
     }
 
-    /// The error for a request to a group that does not run here, which names a failed state machine.
+    /// The error for a request to a group that does not run here. If the group's state machine has failed, the error
+    /// says so.
     pub fn not_running(&self, group: GroupId) -> RequestError {
         let error = self.registry.failure(group).map(|failure| failure.error);
         error
@@ -124,8 +125,8 @@ impl HostShared {
         self.registry.each_failure(|failure| others.push(failure.status.summary));
         others.extend(self.registry.filter_stored(|state| Some(ReplicaStatus::stored(state).summary)));
         if !others.is_empty() {
-            // The sort is stable, so the first row of a group wins: a failed replica is also stored, and any replica
-            // may have stopped since.
+            // A group may have several rows: a failed replica is also listed as stored, and any replica may have
+            // stopped since it was reported. The sort is stable, so the deduplication keeps the group's first row.
             rows.append(&mut others);
             rows.sort_by_key(|row| row.group);
         }

@@ -1,4 +1,4 @@
-//! The reads that lookups have in progress in their storage, for the stores that report them.
+//! Tracks the storage reads that lookups have in progress. Only stores that report their reads are tracked.
 //!
 //! The reports distinguish a lookup that waits for a stalled disk from a lookup that is merely long. `net::health`
 //! samples the reads, so a read takes no lock and reads no clock. A single read can step over millions of deleted rows,
@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64};
 
-/// The number of counters, which exceeds the number of threads that usually run lookups at a time. A busy thread hides
-/// the hung read of a thread that shares its counter.
+/// The number of counters, which is more than the number of threads that usually run lookups at a time. If two threads
+/// share a counter, one thread's progress hides the other thread's hung read.
 const COUNTERS: usize = 128;
-/// A counter counts finished reads in multiples of this value, and counts the reads in progress in its lower bits.
+/// The amount that a finished read adds to a counter. The bits below this value count the reads in progress.
 const FINISHED: u64 = 1 << 16;
 /// The CPU time that counts as progress. A thread that only wakes to retry uses less.
 const PROGRESS_CPU_NANOS: u64 = 2_000_000;

@@ -1,13 +1,13 @@
-//! The writes of a store that the host's state machines share, for the stores that report them.
+//! Tracks the writes of a store that the host's state machines share. Only stores that report their writes are tracked.
 //!
-//! A shared store may buffer commands, so no single state machine shows that the store has stalled. `net::health`
-//! samples the writes.
+//! A shared store may buffer the commands' writes, so state machine calls keep returning even while the store is
+//! stalled. `net::health` therefore samples the store's own writes.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The counter counts the writes that finished at full speed in multiples of this value, and counts the writes in
-/// progress in its lower bits.
+/// The amount that a finished, unthrottled write adds to the counter. The bits below this value count the writes in
+/// progress.
 const FINISHED: u64 = 1 << 16;
 
 /// The writes of one host's store.

@@ -1,6 +1,7 @@
 //! This host's own health, and the measurements of its log writer from which `net::health` judges it.
 //!
-//! Invariant: draining, disk space and failure count as soon as they are set. Only the judgement waits for the poller.
+//! Invariant: draining, low disk space and failure change the host's health at once. Only a slow or stalled disk or
+//! worker is detected later, by the poller.
 
 use crate::state::HostShared;
 use crate::state::flow::disk_space::DiskLevel;
@@ -15,12 +16,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
-/// The syncs whose median is the host's sync latency, so that one or two outliers change nothing.
+/// The number of recent syncs whose median is the host's sync latency, so that one or two outliers change nothing.
 const SYNCS_KEPT: usize = 5;
-/// The part of a sync's duration that its size explains, in nanoseconds per byte: 100 MB/s.
+/// The time per written byte that is subtracted from a sync's duration to get its latency. It corresponds to 100 MB/s.
 const NANOS_PER_BYTE: u64 = 10;
 
-/// Shorter delays of the poller are normal on a busy machine, whatever the election timeout.
+/// The least delay at which the poller counts as stalled. Shorter delays are normal on a busy machine, whatever the
+/// election timeout.
 const POLLER_STALL_NANOS_MIN: u64 = 300_000_000;
 
 /// What the log writer and the snapshot store measure, and what the poller has concluded.

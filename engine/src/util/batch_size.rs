@@ -1,19 +1,20 @@
 //! Adapts the size of a replica's apply batches to their duration.
 //!
-//! A time slice cannot end the batch of a state machine that collects its commands before it works on them. So batches
-//! start at one entry, and grow only while they are fast. Smaller batches do not reduce a fixed cost such as an fsync,
-//! so the time allowed grows with that cost.
+//! A time slice cannot interrupt the batch of a state machine that first collects all its commands and then executes
+//! them. So batches start at one entry, and grow only while they are fast. Smaller batches do not reduce a fixed cost
+//! per batch, such as an fsync, so the time allowed for a batch grows with that cost.
 
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
 /// The time allowed for a batch, in addition to twice its fixed cost.
 const TARGET_NANOS: u64 = 8_000_000;
-/// The limit rises to at most this multiple of a measured batch.
+/// After a batch, the limit on entries rises to at most this many times the number of entries in that batch.
 const GROWTH_MAX: u64 = 16;
 /// The unit of the fixed cost, about 0.13 ms.
 const UNIT_NANOS: u64 = 1 << 17;
 
-/// Written only under the state machine's lock, and small enough for the padding of its handle.
+/// The limit on a replica's apply batches. It is written only under the state machine's lock, and is small enough to
+/// fit in the padding of the state machine's handle.
 #[derive(Debug)]
 pub(crate) struct BatchSize {
     entries_max: AtomicU16,

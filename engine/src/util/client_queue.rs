@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - Each item is taken exactly once and in order, even if the worker puts some back.
-//! - An item that races with the close is taken by whichever comes second: the worker, which drains after closing, or
-//!   the client, which checks after pushing.
+//! - If an item is pushed while the queue is being closed, either the worker or the client takes it, whichever acts
+//!   last. The worker drains the queue after closing it, and the client checks for a close after pushing.
 //! - An empty queue costs one pointer.
 
 use crate::util::sync::{AtomicBool, Mutex, MutexGuard, Ordering};

@@ -4,8 +4,8 @@
 //! heaps would retain that while the groups stay quiesced, possibly for days. So the workers first shrink their
 //! buffers, and the allocator is trimmed a little later.
 //!
-//! Under a memory limit, the allocator is also trimmed whenever the process has grown near it. Each thread's heap keeps
-//! the most that it has ever held, so together they can take several times what is in use.
+//! Under a memory limit, the allocator is also trimmed whenever the process has grown near that limit. Each thread's
+//! heap stays at its peak size, so together the heaps can be several times as large as the memory in use.
 //!
 //! Invariant: apart from that limit, a trim runs once per trigger. One trigger is that many replicas have quiesced and
 //! most of the host's replicas are quiesced. The other trigger is that many replicas have been removed. The slow part
@@ -36,11 +36,11 @@ impl ShrinkSignal {
 #[derive(Debug, Default)]
 pub(crate) struct HeapTrim {
     next_look: Time,
-    /// The last check signalled the workers.
+    /// Whether the last check asked the workers to shrink their buffers, so that this check must trim the allocator.
     called: bool,
     /// The number of quiesced replicas at the last check.
     seen: u64,
-    /// How many of the quiesced replicas an earlier trim has covered.
+    /// How many of the quiesced replicas were already quiesced at the last trim.
     done_for: u64,
     /// Like `seen` and `done_for`, but for removals.
     removals_seen: u64,

@@ -13,7 +13,7 @@ const BUCKETS: usize = BOUNDS_MICROS.len() + 1;
 #[derive(Debug, Default)]
 pub struct Histogram {
     buckets: [AtomicU64; BUCKETS],
-    /// In nanoseconds, the sum would overflow within days under heavy load.
+    /// The sum of the samples. It is in microseconds, since nanoseconds would overflow within days under heavy load.
     sum_micros: AtomicU64,
 }
 

@@ -7,13 +7,14 @@ use std::collections::VecDeque;
 /// The longest time for which unused bandwidth accumulates.
 const BURST_NANOS: u64 = 20_000_000;
 
-/// How long a throttled transfer keeps its turn after its last attempt: many times the pool's scheduling interval.
+/// How long a throttled transfer keeps its place in the queue after its last attempt. This is many times the interval
+/// at which the pool retries a job.
 const GONE_NANOS: u64 = 20_000_000;
 
 /// A rate limit shared by all transfers in one direction. Throttled transfers are served in order, so none is starved.
 #[derive(Debug)]
 pub(crate) struct RateLimit {
-    /// Zero for none.
+    /// The limit, or zero for no limit.
     bytes_per_s: u64,
     state: Mutex<Bucket>,
 }

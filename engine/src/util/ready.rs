@@ -1,8 +1,9 @@
-//! A replica's ready flags: why it needs ready handling, and where its worker finds it.
+//! A replica's ready flags, which say why its step worker must handle it, and its *route*: the worker and slot that
+//! have it.
 //!
 //! Invariants:
-//! - Every flag that is set is taken by later ready handling. The thread that sets the first flag lists the replica
-//!   with its worker; if the replica is not loaded yet, loading lists it.
+//! - The worker eventually takes every flag that is set. The thread that sets the first flag adds the replica to its
+//!   worker's ready list. If the replica is not loaded yet, it is added when it is loaded.
 //! - Flags are taken atomically before their queues are drained, so an item that misses the drain sets its flag again.
 //! - A replica may be listed spuriously or under a stale slot. Slots, generations and the timing wheel are private to
 //!   the worker, which skips stale entries.
@@ -22,7 +23,8 @@ pub struct SlotRef {
 
 /// The route bit that marks a loaded replica.
 const LOADED: u64 = 1 << 63;
-/// A route is worker (15 bits), generation (24 bits) and slot (24 bits): sixteen million replicas a worker.
+/// A route packs the worker (15 bits), the generation (24 bits) and the slot (24 bits), which allows sixteen million
+/// replicas per worker.
 const WORKER_SHIFT: u32 = 48;
 const GENERATION_SHIFT: u32 = 24;
 const FIELD_MASK: u64 = (1 << 24) - 1;

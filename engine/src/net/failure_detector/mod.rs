@@ -1,9 +1,10 @@
 //! Detects failures per host instead of per group.
 //!
 //! Hosts that share a group exchange host heartbeats on the control lane, four per shortest election timeout. Any frame
-//! proves liveness. A host that sends no frame for an election timeout is *suspected*: the delegated and quiesced
-//! followers that it led forget their leader at a bounded rate. Groups with only a follower there continue without it.
-//! A group with a longer election timeout joins the suspicion once the silence has lasted that long.
+//! proves liveness. A host that sends no frame for an election timeout is *suspected*. Delegated and quiesced followers
+//! whose leader is on that host then forget their leader, a bounded number at a time. Groups that have only a follower
+//! on that host continue without that follower. A group with a longer election timeout suspects the host only once the
+//! silence has lasted for that longer timeout.
 //!
 //! A live host does not imply that its replicas run or agree. So each heartbeat carries the count and hash sum of
 //! (group, epoch, member, term, leader) for two sets of delegated or quiesced members. One set is the members on the
@@ -11,9 +12,11 @@
 //! compares each sum with its own opposite side. After two consecutive mismatches the hosts exchange sums per bucket,
 //! then list the differing buckets, and both wake the differing groups.
 //!
-//! A leader that quiesced without a member on a suspected host hashes that member as *lagging*. This never matches, so
-//! the leader wakes when the host returns. A stopping replica notifies its peers; if the notice is lost, the sums
-//! differ. Heartbeats also count replica starts, because a joining replica may know no peers (see `replica::liveness`).
+//! If a leader has quiesced without its member on a suspected host, it includes that member in the hash sum with a
+//! *lagging* flag. The member's host never computes the same hash, so the sums differ and the leader wakes when that
+//! host is reachable again. A stopping replica notifies its peers; if the notice is lost, the sums differ. Heartbeats
+//! also carry the number of replica starts, because a joining replica may know no peers to notify (see
+//! `replica::liveness`).
 //!
 //! Invariants: the detector runs on the polling thread, at a cost per host and heartbeat, never per group. It knows no
 //! Raft state, and reaches replicas only through worker commands.
@@ -48,7 +51,8 @@ const MISMATCHES_MAX: u32 = 2;
 const UNUSED_NANOS: u64 = 100_000_000;
 /// The minimum interval between writes of the peers' store positions.
 const PERSIST_NANOS: u64 = 10_000_000_000;
-/// Each multiple of this table size adds another `PERSIST_NANOS`.
+/// The interval between writes of the peer table grows by `PERSIST_NANOS` for each multiple of this size that the table
+/// has.
 const PERSIST_BYTES: u64 = 1 << 20;
 /// The longest heartbeat interval accepted from a peer: a quarter of the longest election timeout.
 const INTERVAL_NANOS_MAX: u64 = 150_000_000_000;
@@ -59,7 +63,7 @@ pub(super) struct Watch {
     /// Cached to avoid a table lookup per frame.
     peer: Arc<Peer>,
     last_heard: Time,
-    /// A pause of this host has already been discounted since `last_heard`.
+    /// Whether `last_heard` has already been moved forward to make up for a pause of this host.
     pause_discounted: bool,
     last_heartbeat: Option<Time>,
     /// The store that the peer presented, and its incarnation.
@@ -85,7 +89,8 @@ pub(crate) struct FailureDetector {
     positions_dirty: bool,
     /// When the positions were last persisted, or `None` if a write is due at once.
     persisted_at: Option<Time>,
-    /// Held frames of peers that have now passed the rollback check.
+    /// Frames that were buffered during their sender's rollback check, and can be delivered now that the sender has
+    /// passed.
     released: Vec<InFrame>,
     health: HealthWatch,
     leadership: LeadershipExchange,
@@ -148,8 +153,8 @@ impl FailureDetector {
         now.plus_nanos(interval).min(timeout_at).min(status_at)
     }
 
-    /// Suspects the peers whose timeout has passed, and returns the next timeout. This does not wait for a heartbeat,
-    /// so that the survivors of a failure suspect the host at the same time.
+    /// Suspects the peers whose timeout has passed, and returns the next timeout. This runs at the timeout itself
+    /// instead of at the next heartbeat, so that all surviving hosts suspect a failed host at the same time.
     fn check_timeouts(&mut self, now: Time, slept: u64, shortest: u64) -> Time {
         if now >= self.timeout_at {
             let peers = self.host.peers.all();
@@ -188,11 +193,13 @@ impl FailureDetector {
         HostMessage::Heartbeat(beat).send(&*self.transport, peer.host);
     }
 
-    /// Returns when the peer next times out for some group.
+    /// Suspects the peer if it has been silent for too long. Returns when its silence will next reach some group's
+    /// election timeout.
     fn watch(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) -> Time {
         self.discount_pause(now, peer, slept, shortest);
         if peer.shares.load(Ordering::Relaxed) == 0 {
-            // No traffic is expected, so this idle time must not count once the hosts share a group.
+            // A peer that shares no group need not send anything. Reset its timer, so that this silence does not make
+            // it suspected as soon as it does share a group.
             self.watches.get_mut(&peer.host).expect("the peer is watched").last_heard = now;
         }
         let watch = &self.watches[&peer.host];
@@ -207,7 +214,7 @@ impl FailureDetector {
             self.host.log_suspicion(peer.host, self.transport.knows(peer.host));
             self.host.peers.suspect(peer, true);
         }
-        // A configured time applies to all groups.
+        // If `suspect_after_nanos` is set, all groups suspect the peer at once, whatever their election timeouts.
         let silent_nanos =
             if self.host.config.suspect_after_nanos > 0 { u64::MAX } else { now.nanos_since(watch.last_heard) };
         let peers = &self.host.peers;
@@ -218,9 +225,9 @@ impl FailureDetector {
         peers.next_timeout(peer).map_or(NEVER, |timeout| watch.last_heard.plus_nanos(timeout))
     }
 
-    /// Discounts the time that this host was paused, since frames sent meanwhile may not have arrived yet. Those frames
-    /// will have arrived by the next round, so a pause is discounted once per gap. Otherwise a poller that is always
-    /// late would never suspect a peer.
+    /// Excludes the time for which this host was paused from the peer's silence, since frames sent meanwhile may not
+    /// have been received yet. Those frames will have arrived by the next round, so only one pause is excluded per
+    /// period of silence. Otherwise a poller that is always late would never suspect a peer.
     fn discount_pause(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
         let watch = self.watches.entry(peer.host).or_insert_with(|| Watch::new(now, Arc::clone(peer)));
         if slept > shortest / 2 && !watch.pause_discounted {
@@ -241,13 +248,15 @@ impl FailureDetector {
             return;
         }
         tracing::info!(host = %from, "peer is reachable again");
-        // The next heartbeat's sums reveal the groups that quiesced without the peer's member.
+        // Treat the next mismatch of the hash sums as confirmed, to quickly wake the groups that quiesced without their
+        // member on this peer.
         watch.differing = MISMATCHES_MAX;
         self.host.peers.suspect(&watch.peer, false);
         self.broadcast(&PeerEvent::Reachable(from));
     }
 
-    /// Records the store ID from a handshake. Incarnations are per store, so a new store resets them.
+    /// Records the peer's store ID from a handshake. Incarnation numbers are per store, so a new store ID resets the
+    /// peer's known incarnation.
     pub(crate) fn store(&mut self, now: Time, from: HostId, store: StoreId) {
         let peers = &self.host.peers;
         let watch = self.watches.entry(from).or_insert_with(|| Watch::new(now, peers.peer(from)));
@@ -301,8 +310,8 @@ impl FailureDetector {
             self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             return;
         };
-        // A failed host must not respond: any frame proves liveness, and the quiesced groups that it led would keep
-        // waiting for it. It does answer questions about its store, or its next incarnation would be trusted.
+        // A failed host must not respond: any frame proves liveness, so the quiesced groups that it led would never
+        // elect a new leader. It does answer rollback checks, because peers would otherwise trust its next incarnation.
         let has_failed = self.host.lifecycle.has_failed();
         if has_failed && !matches!(message, HostMessage::RollbackCheck { .. }) {
             return;
@@ -332,7 +341,7 @@ impl FailureDetector {
             HostMessage::ReadCheck(check) => {
                 let followed = self.watches.get(&from).map(|watch| watch.peer.followed.total()).unwrap_or_default();
                 match self.host.mailboxes.all_step() {
-                    // The only worker most likely writes to that host in its next round.
+                    // Let the only worker reply: it probably sends a frame to that host in its next round anyway.
                     [worker] => worker.command(Command::Peer(PeerEvent::ReadCheck { from, check, followed })),
                     _ => HostMessage::ReadReply(check, followed).send(&*self.transport, from),
                 }
@@ -347,8 +356,8 @@ impl FailureDetector {
         }
     }
 
-    /// Passes a reply to the worker that asked. Like a Raft message, it counts only if its sender passed the rollback
-    /// check.
+    /// Passes a read check's reply to the worker that sent the check. Like a Raft message, the reply is ignored unless
+    /// its sender has passed the rollback check.
     fn on_read_reply(&self, from: HostId, check: ReadCheck, followed: QuiescedSum) {
         let is_trusted = self.watches.get(&from).is_some_and(|watch| watch.rollback_check.is_none());
         let worker = usize::try_from(check.worker).ok().and_then(|worker| self.host.mailboxes.all_step().get(worker));
@@ -384,8 +393,8 @@ impl FailureDetector {
             self.broadcast(&PeerEvent::Started(from));
         }
         if let Some(known) = fell.filter(|_| !unverified) {
-            // A process restored with its memory keeps its incarnation. The rollback check distinguishes such a process
-            // from a late heartbeat.
+            // The peer's position has gone backwards. Either the heartbeat is late, or the process was restored
+            // together with its memory and so has kept its incarnation. The rollback check tells these cases apart.
             self.rollback_check(now, from, known);
         }
         let watch = self.watches.get_mut(&from).expect("the watch was inserted above");
@@ -465,12 +474,13 @@ impl Watch {
     }
 }
 
-/// Whether the peer's sums match the opposite sides here.
+/// Whether the peer's sum over the members that it leads equals this host's sum over its followers of that peer, and
+/// vice versa.
 fn equal(peer: &Peer, led: QuiescedSum, followed: QuiescedSum) -> bool {
     peer.followed.total() == led && peer.led.total() == followed
 }
 
-/// The buckets that differ.
+/// A bit mask of the buckets whose sums differ.
 fn mask(own: &QuiesceSums, other: &[u64]) -> u64 {
     let differs = own.buckets().into_iter().zip(other).enumerate().filter(|(_, (own, other))| own != *other);
     differs.fold(0, |mask, (at, _)| mask | 1 << at)

@@ -1,8 +1,8 @@
 //! Fences a restarted peer until it confirms that its store was not rolled back (see `state::peers::incarnations`).
 //!
-//! Meanwhile the peer's frames are held instead of dropped. The confirmation is imminent, and Raft tolerates the delay.
-//! Unlike a vote or an acknowledgement, a forwarded proposal is never resent, so dropping it would make its client time
-//! out.
+//! Meanwhile the peer's frames are *held* in a buffer instead of dropped. The confirmation is imminent, and Raft
+//! tolerates the delay. Unlike a vote or an acknowledgement, a forwarded proposal is never resent, so dropping it would
+//! make its client time out.
 //!
 //! Invariants: held frames are delivered in order, and only after the incarnation that sent them has passed the check.
 //! The held frames are bounded per host, and the excess is dropped.
@@ -39,12 +39,13 @@ impl RollbackCheck {
         Self { known, asked_at: now, refuted: false, held: Vec::new(), held_bytes: 0 }
     }
 
-    /// Restarts the check for a new incarnation, whose confirmation does not cover the frames held so far.
+    /// Restarts the check for the peer's new incarnation. Drops the buffered frames, because the earlier incarnation
+    /// that sent them has not passed the check.
     pub(crate) fn for_next_incarnation(self) -> Self {
         Self { held: Vec::new(), held_bytes: 0, refuted: false, ..self }
     }
 
-    /// Holds a frame, unless the buffer is full or the check has failed.
+    /// Buffers a frame. Returns false if the frame was dropped, because the buffer is full or the check has failed.
     fn hold(&mut self, frame: InFrame) -> bool {
         let bytes = self.held_bytes + frame.frame.len() + HELD_FRAME_BYTES;
         let holds = !self.refuted && bytes <= HELD_BYTES_MAX;
@@ -57,8 +58,8 @@ impl RollbackCheck {
 }
 
 impl FailureDetector {
-    /// Handles the incarnation from a handshake or heartbeat. A new incarnation must descend from the known
-    /// incarnation.
+    /// Handles the incarnation from a handshake or heartbeat. For a new incarnation, starts a check that the peer's
+    /// store still has everything that the known incarnation had written.
     pub(crate) fn shown(&mut self, now: Time, from: HostId, incarnation: u64) {
         let known = self.host.stores.shown(from, incarnation);
         let store = self.host.stores.standing(from).map(|standing| standing.store);
@@ -66,7 +67,8 @@ impl FailureDetector {
         let watch = self.watches.entry(from).or_insert_with(|| Watch::new(now, peers.peer(from)));
         let is_of = |rollback_check: &RollbackCheck| Some(rollback_check.known.store) == store;
         match known {
-            // Reconnecting does not clear a rollback within one incarnation.
+            // Keep a check that began because the position went backwards within one incarnation, even if the peer
+            // reconnects.
             None if watch.rollback_check.as_ref().is_some_and(is_of) => {}
             None => watch.rollback_check = None,
             Some(known) if watch.rollback_check.as_ref().is_none_or(|rollback_check| rollback_check.known != known) => {
@@ -102,11 +104,12 @@ impl FailureDetector {
 
     pub(crate) fn ask_again(&mut self, now: Time) {
         if self.host.lifecycle.has_failed() {
-            // Any frame would prove liveness.
+            // A failed host sends nothing, since peers would take any frame as proof that it is alive.
             return;
         }
         for (host, watch) in &mut self.watches {
-            // An incarnation never changes its answer.
+            // A peer that has failed the check is not asked again, since the same incarnation would give the same
+            // answer.
             let is_due = |d: &&mut RollbackCheck| !d.refuted && now.nanos_since(d.asked_at) >= ASK_AGAIN_NANOS;
             if let Some(rollback_check) = watch.rollback_check.as_mut().filter(is_due) {
                 rollback_check.asked_at = now;
@@ -145,7 +148,8 @@ impl FailureDetector {
             let held = std::mem::take(&mut rollback_check.held);
             watch.rollback_check = None;
             self.host.stores.proven(from, incarnation);
-            // Persisted immediately: knowing an incarnation is what exposes copies taken before it.
+            // Persist the new incarnation at once. It lets this host detect, even after a restart, a copy of the peer's
+            // directory that was made before that incarnation.
             (self.positions_dirty, self.persisted_at) = (true, None);
             self.released.extend(held);
             return;

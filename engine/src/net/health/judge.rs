@@ -3,8 +3,8 @@
 //! A part has *stalled* when it has had work and finished none for more than an election timeout. A disk is *slow* when
 //! its syncs take long, and several times as long as those of the peers, for some seconds.
 //!
-//! Invariants: time in which the whole process was paused makes no stall. A host is fit again only after a time without
-//! symptoms, which doubles with each relapse.
+//! Invariants: time in which the whole process was paused does not count towards a stall. A host is fit again only
+//! after a period without symptoms, and that period doubles with each relapse.
 
 use crate::mailbox::apply_queue::Backlog;
 use crate::status::health::{HealthCause, HostHealth, looks_slow};
@@ -15,11 +15,12 @@ const MILLI: u64 = 1_000_000;
 /// A disk or worker that has been stuck this long is not yet judged stalled. But clients' requests stop waiting for it
 /// beyond their timeout.
 const OVERDUE_NANOS: u64 = 500 * MILLI;
-/// The time without progress that makes a stall, in quarters of the shortest election timeout. The time is shorter for
-/// a worker than for the disk, since its groups need up to another timeout for their elections.
+/// The time without progress after which a worker or the disk counts as stalled, in quarters of the shortest election
+/// timeout. The time is shorter for a worker than for the disk, since a stalled worker's groups need up to another
+/// timeout to elect new leaders.
 const WORKER_STALL_QUARTERS: u64 = 5;
 const DISK_STALL_QUARTERS: u64 = 6;
-/// Shorter delays are normal on a busy machine, whatever the election timeout.
+/// The lower bounds on those times, because shorter delays are normal on a busy machine, whatever the election timeout.
 const WORKER_STALL_NANOS_MIN: u64 = 300 * MILLI;
 const DISK_STALL_NANOS_MIN: u64 = 500 * MILLI;
 /// The time for which a call in the snapshot directory must hang to count as stalled. The time is long, since a call
@@ -30,7 +31,7 @@ const SNAPSHOT_STALL_NANOS: u64 = 10_000 * MILLI;
 const STORE_STALL_NANOS: u64 = 2000 * MILLI;
 /// A write counts as stalled only after it has taken this many times as long as the peers' writes.
 const DISK_STALL_FACTOR: u64 = 2;
-/// The time, and the further syncs, for which a disk must look slow.
+/// A disk is judged slow only after it has looked slow for this long, and for `SLOW_SYNCS` further syncs.
 const SLOW_NANOS: u64 = 3000 * MILLI;
 const SLOW_SYNCS: u64 = 2;
 /// The number of slow syncs that end before the median latency reflects them.
@@ -164,7 +165,8 @@ impl Judge {
     }
 
     fn find_stall(&mut self, now: Time, timeout: u64, sample: &Sample) -> Option<HealthCause> {
-        // A sample is this late only if this thread was paused, and then the other threads probably were too.
+        // Cap the elapsed time. A sample is that late only if this thread was paused, and then the workers probably
+        // were too.
         let elapsed = now.nanos_since(std::mem::replace(&mut self.sampled_at, now)).min(timeout / 2);
         self.disk.observe(sample.disk, elapsed);
         self.snapshots.observe(sample.snapshots, elapsed);
@@ -192,7 +194,8 @@ impl Judge {
         let call_limit = worker_limit.max(2 * sample.apply_stall_nanos);
         let apply_has_stalled = |(worker, backlog): (&Waiting, &Option<Backlog>)| {
             backlog.is_some_and(|backlog| {
-                // Stalled calls count in full, even if the samples have missed some of their time.
+                // Count each stalled call as lasting the full `apply_stall_nanos`, even if the samples have missed some
+                // of that time.
                 let nanos = worker.nanos.max(backlog.stalled_calls * sample.apply_stall_nanos);
                 nanos >= if backlog.is_in_call { call_limit } else { worker_limit }
             })

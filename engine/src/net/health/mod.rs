@@ -1,7 +1,8 @@
-//! Watches this host's disk and workers from the polling thread, which needs neither of them. `net::leadership` sends
-//! the result to the peers.
+//! Monitors this host's disk and workers from the polling thread, which keeps running if either stalls.
+//! `net::leadership` sends the resulting health to the peers.
 //!
-//! Syncs are compared between hosts, so a host that writes nothing makes a small write when its latency matters.
+//! A disk is judged by comparing its sync latency with the peers' latencies. So an idle host makes a small probe write
+//! whenever a current measurement is needed.
 //!
 //! Invariant: while no disk looks slow and no worker or lookup is late, the watch causes no write and no wakeup.
 
@@ -37,14 +38,15 @@ impl HealthWatch {
         self.judge.stalled_workers()
     }
 
-    /// The sync latency to tell the peers. The result of a probe counts at once, so that a peer is not found slow
-    /// before the median here has followed.
+    /// The sync latency to report to the peers. While the disk is being probed, this is at least the latest sync's
+    /// latency. The median lags behind, and a peer that compared itself with the old median might wrongly judge itself
+    /// slow.
     pub(crate) fn sync_nanos(&self, host: &HostShared) -> u64 {
         host.vitals.sync_nanos().max(if self.is_probing { host.vitals.last_sync_nanos() } else { 0 })
     }
 
-    /// Takes a sample if one is due. Returns a deadline only while something may be wrong: otherwise the rounds of the
-    /// heartbeats suffice.
+    /// Samples the disk and the workers, if a sample is due. Returns a deadline for the next sample only while
+    /// something may be wrong. Otherwise the poller wakes often enough to send heartbeats.
     pub(crate) fn round(&mut self, now: Time, host: &HostShared) -> Time {
         let timeout = host.peers.shortest_timeout().unwrap_or(DEFAULT_TIMEOUT_NANOS);
         let interval = (timeout / SAMPLES_PER_TIMEOUT).clamp(1, SAMPLE_NANOS_MAX);
@@ -75,7 +77,8 @@ impl HealthWatch {
             syncs: host.vitals.syncs(),
             sync_nanos: host.vitals.sync_nanos(),
             fastest_sync_nanos: host.vitals.fastest_sync_nanos(),
-            // With two peers, use the slower latency, since a leader elsewhere is faster only if a quorum is faster.
+            // Use the peers' median latency. With two peers that is the slower latency, since moving a leader helps
+            // only if a whole quorum is faster than this host.
             peer_sync_nanos: peers.get(peers.len() / 2).map(|(_, nanos)| *nanos),
         };
         self.judge.observe(now, timeout, &sample);
@@ -87,9 +90,11 @@ impl HealthWatch {
         if self.judge.health() != host.vitals.judged() {
             announce(host, self.judge.health());
         }
-        // A peer must not be judged against a latency from before all disks became slow.
+        // If a peer looks slow compared with this host, measure this disk again: its latency may date from before all
+        // disks became slow.
         let is_measure = peers.iter().any(|(health, nanos)| health.is_fit() && looks_slow(*nanos, sample.sync_nanos));
-        // An idle host would otherwise never collect enough slow syncs to be judged by.
+        // Keep probing after one slow sync, since an idle host would otherwise never make enough syncs for its disk to
+        // be judged slow.
         let is_doubtful =
             sample.peer_sync_nanos.is_some_and(|peers| looks_slow(host.vitals.last_sync_nanos() / 2, peers));
         self.is_probing =
@@ -111,7 +116,8 @@ impl HealthWatch {
 
 fn disk_progress(host: &HostShared) -> Progress {
     match host.peers.writing_since.load(Ordering::Relaxed) {
-        // The log writer may be blocked in another call of the disk, before it has taken the waiting batches.
+        // No write is in flight. If batches are waiting anyway, the log writer may be blocked in some other disk call,
+        // so its round count measures the progress.
         0 => (host.budgets.unsynced_bytes() > 0).then(|| host.vitals.writer_rounds()),
         since => Some(since),
     }

@@ -1,4 +1,5 @@
-//! Tells the transport which cluster and timeline the host belongs to, so that it refuses strangers.
+//! Tells the transport which cluster and timeline the host belongs to, so that it refuses the handshakes of hosts that
+//! belong to another.
 
 use crate::state::HostShared;
 use longboat_raft::HostId;

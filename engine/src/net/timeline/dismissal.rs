@@ -29,8 +29,8 @@ impl Dismissal {
     }
 }
 
-/// Makes a dismissal durable. The host fails even if the write fails. The peers then report the dismissal again after a
-/// restart.
+/// Records on disk that this host's store is dismissed, and then fails the host. The host fails even if the write
+/// fails. In that case the peers report the dismissal again after a restart.
 pub(super) struct DismissalJob(pub(super) Arc<HostShared>, pub(super) Dismissal);
 
 impl Job for DismissalJob {

@@ -1,5 +1,5 @@
-//! The transport as the engine sees it. The gate seals each frame with the host's timeline, and drops the frames for
-//! other timelines.
+//! The transport as the engine sees it. The gate tags ("seals") each outgoing frame with the host's timeline ID, and
+//! drops the frames that are addressed to hosts on other timelines.
 
 use crate::state::peers::timeline::Timeline;
 use crate::status::timeline::TimelineId;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The sending half of the gate. The [`Gatekeeper`](super::Gatekeeper) polls it, and is the receiving half.
 pub(crate) struct Gate {
-    /// The underlying transport. Only statements may be sent through it directly.
+    /// The underlying transport. Only timeline statements may bypass the gate and be sent through it directly.
     pub(super) link: Arc<dyn Transport>,
     timeline: Arc<Timeline>,
 }

@@ -1,13 +1,16 @@
-//! Keeps apart the histories of a cluster before and after an offline restore, which releases up to 0.1.4 make.
-//! See `docs/internals/timelines.md`.
+//! Keeps hosts that were restored offline from exchanging Raft traffic with hosts that still have the data from before
+//! that restore. Only releases up to 0.1.4 make offline restores. See `docs/internals/timelines.md`.
 //!
-//! Every frame passes one gate, above whatever transport the host has. Only *statements*, in which hosts describe their
-//! stores, cross it between timelines. They also come with the refusal of a handshake, so they reach retired hosts.
+//! Every frame passes one gate, above whatever transport the host has. Between hosts on different timelines the gate
+//! passes only *statements*, in which hosts describe their stores. A statement is also attached to the refusal of a
+//! handshake, so that retired hosts receive it too.
 //!
 //! Invariants:
-//! - A frame is delivered only if it carries the receiver's timeline. A host that is held back delivers nothing.
-//! - The engine hears of a process before its first frame. A restored host hears only of processes on its timeline.
-//! - A record is durable before it is stated or acted on.
+//! - A frame is delivered only if it carries the receiver's timeline. A host that is *held back*, because its offline
+//!   restore is unfinished, delivers no frames.
+//! - The engine is told of a peer's connection before it gets that peer's first frame. On a restored host, the engine
+//!   is told only of peers on the same timeline.
+//! - A host's timeline record is durable before the host sends it to a peer or acts on it.
 
 mod admission;
 mod dismissal;
@@ -36,11 +39,12 @@ use writer::Write;
 
 /// The time between two statements to a peer that is not on the host's timeline, and between two attempts at a write.
 const REPEAT_NANOS: u64 = 250_000_000;
-/// How long a replaced or lost host waits for its disk before it tells the application.
+/// How long a replaced or lost host waits for that fact to be written to disk, before it reports its failure to the
+/// application anyway.
 const RECORDING_NANOS: u64 = 10_000_000_000;
-/// The time between two statements to a lost host until that host reports its stop.
+/// The interval at which a host that was declared lost is told so again, until that host reports that it has stopped.
 const REMINDER_NANOS: u64 = 500_000_000;
-/// The earlier timelines in a notice that had to be shortened.
+/// How many earlier timeline IDs a notice keeps when it must be shortened to fit in a handshake's refusal.
 const EARLIER_SHORT: usize = 4;
 
 /// The receiving half of the gate, which also moves an empty store onto a timeline. Runs on the poller.
@@ -48,12 +52,13 @@ pub(crate) struct Gatekeeper {
     host: Arc<HostShared>,
     gate: Arc<Gate>,
     pool: Arc<dyn Spawner>,
-    /// The durable record.
+    /// This store's timeline record, as it is on disk.
     record: Option<Record>,
     successor: Option<(HostId, Statement)>,
     unwritten: Option<(Change, Write)>,
     peers: BTreeMap<HostId, Peer>,
-    /// The notices from the hosts that refuse this host's handshake. Such a notice can only stop this host.
+    /// The notices from the hosts that refuse this host's handshake. Such a notice can make this host stop, but cannot
+    /// make it join a timeline.
     refusers: BTreeMap<HostId, Notice>,
     /// The host has had a [`Dismissal`], or is held back.
     is_lost: bool,
@@ -61,7 +66,7 @@ pub(crate) struct Gatekeeper {
     has_news: bool,
     repeat_at: Option<Time>,
     reminded_at: Time,
-    /// Set while the host is halted to record its successor.
+    /// While the host is halted and writes down which timeline has replaced its own, the deadline for that write.
     recording_until: Option<Time>,
     /// When a lost host fails, even if its dismissal is not recorded yet.
     dismissing: Option<(Time, Dismissal)>,
@@ -119,7 +124,8 @@ impl Gatekeeper {
 
     /// Polls the transport, and passes what belongs to the host's timeline to `sink`. Returns the number of frames.
     pub(crate) fn poll(&mut self, now: Time, sink: &mut dyn FrameSink) -> usize {
-        // Done first, so that nothing that was delivered on the former timeline is still being handled.
+        // Finish a change of timeline before polling, so that no frame from the former timeline is still being handled
+        // when the change takes effect.
         self.finish_write(now, sink);
         if let Some((_, dismissal)) = self.dismissing.take_if(|(until, _)| *until <= now) {
             dismissal.fail(&self.host);
@@ -150,7 +156,8 @@ impl Gatekeeper {
         self.repeat_at.into_iter().chain(self.dismissing.map(|(until, _)| until)).min()
     }
 
-    /// The timeline whose frames pass. There is none while the host is held back, or adopts a timeline.
+    /// The timeline whose frames the gate delivers. `None` while the host is held back, or is writing the record of a
+    /// timeline that it joins.
     fn timeline(&self) -> Option<TimelineId> {
         match (&self.record, &self.unwritten) {
             _ if self.host.stores.timeline.is_held_back() => None,
@@ -168,7 +175,7 @@ impl Gatekeeper {
         peer.timeline.is_some() && peer.timeline == self.timeline()
     }
 
-    /// Whether statements have nothing more to settle with this peer.
+    /// Whether the peer is known to be on this host's timeline, so that no further statements need to be sent to it.
     fn knows(&self, peer: &Peer) -> bool {
         let has_stated = peer.said.as_ref().is_some_and(|said| said.statement.timeline() == peer.timeline);
         self.admits(peer) && (has_stated || peer.timeline == Some(TimelineId::ZERO))
@@ -190,8 +197,8 @@ impl Gatekeeper {
         Some(self.peers.get(&peer)?.process?.0)
     }
 
-    /// Notes that a peer with this store runs, and stops the host if the peer reports a recovery or a rebuild that
-    /// excludes this host.
+    /// Handles a notice from a peer. Notes if the peer runs on another timeline, and stops this host if the peer
+    /// reports a recovery or a catalog rebuild that excludes this host.
     fn heed(&mut self, from: HostId, store: Option<StoreId>, theirs: &Notice) {
         self.has_news = true;
         let (said, cluster) = (&theirs.statement, self.host.stores.timeline.cluster());
@@ -207,7 +214,7 @@ impl Gatekeeper {
         }
     }
 
-    /// Records why the host has halted.
+    /// Starts the job that writes the reason for this host's halt to disk.
     fn dismiss(&mut self, dismissal: Dismissal) {
         (self.is_lost, self.has_news) = (true, true);
         self.dismissing = Some((self.host.clock.now().plus_nanos(RECORDING_NANOS), dismissal));
@@ -255,7 +262,8 @@ impl Gatekeeper {
         }
     }
 
-    /// A link can return without a new connection, and a lost host need not send anything then.
+    /// Tells the connected hosts that were declared lost about that decision again. After a partition heals, there may
+    /// be no new handshake, and such a host may send nothing that would prompt a statement.
     fn remind_lost(&self) {
         for (host, peer) in self.peers.iter().filter(|(host, peer)| peer.is_connected && self.host.is_banned(**host)) {
             if peer.said.as_ref().is_none_or(|said| !said.statement.is_replaced) {
@@ -285,7 +293,8 @@ impl Gatekeeper {
         self.report(sink);
     }
 
-    /// Draws the conclusions from what the peers have said.
+    /// Acts on the peers' statements: joins a timeline or stops this host if necessary, and updates the routes and the
+    /// status.
     fn review(&mut self, now: Time, sink: &mut dyn FrameSink) {
         if let Some(change) = self.next_change(now) {
             self.write(change);
@@ -345,7 +354,7 @@ impl Gatekeeper {
         });
     }
 
-    /// Publishes the status and acts on it. Returns the former status.
+    /// Publishes the timeline status, and fails the host if the status has a problem. Returns the previous status.
     fn publish(&self) -> TimelineStatus {
         if self.recording_until.is_some() {
             return self.host.timeline_status();
@@ -377,7 +386,7 @@ impl Gatekeeper {
     }
 }
 
-/// Passes on what belongs to the host's timeline.
+/// A frame sink that forwards only the frames and connections of the host's own timeline.
 struct Filter<'a> {
     keeper: &'a mut Gatekeeper,
     sink: &'a mut dyn FrameSink,
@@ -408,7 +417,8 @@ impl Filter<'_> {
             return false;
         }
         let peer = keeper.peers.entry(from).or_default();
-        // A sealed frame may overtake the statement, and the statement may overtake a plain frame.
+        // Frames and statements can be reordered. A sealed frame proves its sender's timeline even before the statement
+        // arrives. An unsealed frame is refused if the sender has already stated another timeline.
         let is_admitted = sealed != TimelineId::ZERO || peer.timeline == Some(sealed);
         if is_admitted && (peer.timeline != Some(sealed) || (!peer.is_reported && peer.process.is_some())) {
             (peer.timeline, peer.is_connected, keeper.has_news) = (Some(sealed), true, true);

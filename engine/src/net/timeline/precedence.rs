@@ -21,8 +21,9 @@ pub(super) fn adopt(host: HostId, store: StoreId, theirs: &Record) -> Record {
 
 /// The peer whose timeline has replaced the timeline of `host`.
 ///
-/// A restore into empty directories does not know what it replaces, and may be a copy of a cluster that is still
-/// running. So its plan must name the host. If that host is on a restored timeline too, it must [give way](gives_way).
+/// A restore into empty directories does not know which timeline it replaces, and may have made a copy of a cluster
+/// that is still running. So such a restore replaces the timeline of `host` only if its plan names `host`. If that host
+/// is on a restored timeline too, it must also [give way](gives_way).
 pub(super) fn successor<'a>(host: HostId, own: &Statement, heard: &Heard<'a>) -> Option<(HostId, &'a Statement)> {
     let id = own.timeline()?;
     heard.iter().copied().find(|(_, said)| {
@@ -38,8 +39,8 @@ pub(super) fn successor<'a>(host: HostId, own: &Statement, heard: &Heard<'a>) ->
 /// Whether a host must stop on `store` because of the recovery that a peer tells of. `own` is what the host would tell
 /// that peer.
 ///
-/// A restore brings lost hosts back, and a recovery gives up a restore of the hosts that it declares lost. Two
-/// recoveries can overrule each other in the same way.
+/// A restore can bring back hosts that a recovery has declared lost, and a recovery cancels a restore if it declares
+/// that restore's hosts lost. Two recoveries can overrule each other in the same way.
 pub(super) fn is_lost(store: StoreId, own: &Notice, theirs: &Notice) -> bool {
     let (ours, said) = (&own.statement, &theirs.statement);
     if said.is_replaced || said.timeline().is_none() {
@@ -58,7 +59,8 @@ pub(super) fn serve_together(own: &Notice, theirs: &Notice) -> bool {
     timeline(own).is_some() && timeline(own) == timeline(theirs) && !matches!(own.ban, Ban::Store(_))
 }
 
-/// Whether a settled host gives way to another timeline, whose plan names it.
+/// Whether a host that is on one restored timeline must stop in favour of another timeline, whose restore plan names
+/// that host.
 ///
 /// The host gives way if a majority of its own plan's hosts are on the other timeline. Otherwise a majority of the
 /// other plan's hosts must be on the other timeline. In that case the timeline that hosts have moved to prevails.

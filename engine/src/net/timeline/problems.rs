@@ -24,7 +24,7 @@ pub(super) fn refusal(own: Side<'_>, peer: Side<'_>) -> Option<TimelineProblem> 
     Some(TimelineProblem { host: peer.0, cause, remedy })
 }
 
-/// Why a host refuses `peer`, whose restore a recovery has given up.
+/// Explains why a host refuses `peer`: the peer comes from a restore that a later recovery has cancelled.
 pub(super) fn given_up(peer: HostId, record: &Record) -> TimelineProblem {
     let cause = format!("host {peer} is restored from {}, which a later recovery has given up", source(&record.plan));
     TimelineProblem { host: peer, cause, remedy: start_empty(peer) }

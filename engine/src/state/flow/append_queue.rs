@@ -1,15 +1,15 @@
 //! Shares the append window of one peer host fairly between the groups of all step workers.
 //!
 //! This is fair queueing by bytes: an append is ranked by the virtual time at which it would end if all waiting groups
-//! sent at the same rate. So a group with little to send overtakes the groups with a backlog, and no group starves.
-//! Groups wait here without their entries, and only a few at a time may read their entries from disk, which bounds the
-//! memory.
+//! sent at the same rate. So a group with little to send overtakes the groups with a backlog, and no group starves. A
+//! group waits in this queue without loading its entries, and only a few groups at a time may read their entries from
+//! disk, which bounds the memory.
 //!
-//! The shortest backlog is read first. A member that has caught up is sent new entries from memory, so the reads that
-//! remain diminish. If all members advanced in turn, every new entry would need a read for as long as any member was
-//! behind.
+//! The group whose member lacks the fewest entries reads from disk first. Once a member has caught up, it is sent new
+//! entries from memory, so fewer and fewer disk reads are needed. If all members advanced in turn instead, every new
+//! entry would need a disk read for as long as any member was behind.
 //!
-//! Invariant: an append is admitted out of order only if it leaves room for all that rank before it.
+//! Invariant: an append is admitted out of order only if the window still has room for all appends that rank before it.
 
 use crate::state::flow::append_window::{AppendId, AppendWindow};
 use crate::util::SlotRef;
@@ -20,16 +20,18 @@ use std::collections::BTreeMap;
 const READERS_MAX: usize = 16;
 /// The most senders that are admitted at a time, which bounds the cost of each decision.
 const SENDERS_MAX: usize = 128;
-/// The most bytes beyond its share that count against a group, so that using an idle link is soon forgotten.
+/// The cap on how far a group's virtual time can run ahead of the queue's, so that a group is not penalized for long
+/// after it has used an idle link.
 const LEAD_BYTES_MAX: u64 = 4 << 20;
 
 /// The groups that wait to read or send entries for one host.
 #[derive(Debug, Default)]
 pub(crate) struct AppendQueue {
     pub(crate) window: AppendWindow,
-    /// By virtual end time, then by arrival.
+    /// The groups that wait to send, ordered by virtual end time and then by arrival.
     senders: BTreeMap<(u64, u64), Waiter>,
-    /// By backlog, which is zero once admitted, then by arrival. The first `READERS_MAX` may read.
+    /// The groups that want to read from disk, ordered by their number of unsent entries and then by arrival. That
+    /// number is set to zero once a group is admitted. The first `READERS_MAX` groups may read.
     readers: BTreeMap<(u64, u64), Waiter>,
     arrivals: u64,
     /// The virtual time: the bytes that a group with a permanent backlog would have sent.
@@ -70,7 +72,8 @@ impl Position {
 }
 
 impl AppendQueue {
-    /// Whether the group, which has `unsent` entries, may read some. It stays queued until it sends them or leaves.
+    /// Whether the group, which has `unsent` entries to send, may read some of them from disk. The group stays queued
+    /// until it sends them or leaves the queue.
     pub(crate) fn admit_read(&mut self, position: &mut Position, unsent: u64) -> bool {
         if position.sender.is_some() {
             // The group's entries were evicted while the group waited.
@@ -124,7 +127,7 @@ impl AppendQueue {
         self.window.sent(now, bytes)
     }
 
-    /// An append starts when the group's previous append ends.
+    /// The virtual time at which an append of `bytes` ends, if it starts where the group's previous append ended.
     fn end_of(&self, position: &Position, bytes: usize) -> u64 {
         position.end_bytes.clamp(self.share_bytes, self.share_bytes + LEAD_BYTES_MAX) + bytes as u64
     }

@@ -3,11 +3,12 @@
 //!
 //! As in BBR, the window is the measured delivery rate times a *horizon*: twice the latency plus `QUEUE_NANOS`. While
 //! acknowledgements return within the horizon the rate can only rise, so the window at least doubles per round trip.
-//! The estimates of rate and latency come from Raft's own acknowledgements, so they include the peer's disk and need
-//! nothing on the wire.
+//! The estimates of rate and latency come from Raft's own acknowledgements, so they include the peer's disk and need no
+//! extra messages or fields. nothing on the wire.
 //!
-//! A full window hides the latency behind its own queue. So a window that stays full is drained now and then, and the
-//! next append measures the latency again.
+//! While the window is full, round trips include the window's own queueing delay, so the link's latency cannot be
+//! measured. A window that stays full is therefore drained now and then, and the next append measures the latency
+//! again.
 //!
 //! Invariant: an empty window has room. Since the bulk lane delivers in order, an acknowledgement also frees all
 //! earlier appends, whatever their group.
@@ -21,11 +22,12 @@ const QUEUE_NANOS: u64 = 100_000_000;
 const INITIAL_BYTES_PER_S: u64 = 8 << 20;
 /// The smallest window.
 const WINDOW_BYTES_MIN: u64 = 32 << 10;
-/// The largest window, which is as much as a worker of the peer queues.
+/// The largest window, which equals the bytes that the inbox of a step worker on the peer can queue.
 const WINDOW_BYTES_MAX: u64 = crate::config::INBOX_BYTES_MAX as u64;
 /// The window grows to at most this many times the bytes that were measured: a short burst says little about a link.
 const GROWTH_MAX: u64 = 4;
-/// The horizons between drains. Each idles the link for one round trip, or at most 3 % of the time.
+/// The interval between drains of the window, in horizons. Each drain leaves the link idle for one round trip, which is
+/// at most 3 % of the time.
 const DRAIN_HORIZONS: u64 = 16;
 const NANOS_PER_S: u64 = 1_000_000_000;
 
@@ -91,8 +93,9 @@ impl AppendWindow {
         self.size_bytes() as usize / 3
     }
 
-    /// The size at which to finish the frame with the next append. A frame is acknowledged only when all of it has
-    /// arrived, so a window in one frame would idle the link, and later appends would distort a latency measurement.
+    /// The size at which the frame that contains the next append is finished. A frame is acknowledged only when all of
+    /// it has arrived. So sending a whole window in one frame would leave the link idle, and further appends in a frame
+    /// that measures the latency would distort the measurement.
     pub(crate) fn frame_bytes(&self) -> usize {
         if self.draining { 0 } else { self.append_bytes_max() / 2 }
     }
@@ -175,7 +178,8 @@ impl AppendWindow {
     fn measure_rate(&mut self, now: Time, append: &InFlight) {
         let nanos = now.nanos_since(append.delivered.at).max(self.horizon_nanos() / GROWTH_MAX);
         let rate = scale(self.delivered.bytes - append.delivered.bytes, NANOS_PER_S, nanos).max(1);
-        // A low rate with a timely acknowledgement only shows that there was little to send.
+        // Lower the estimate only if the acknowledgement was late. Otherwise a low rate only shows that there was
+        // little to send.
         if rate > self.rate() || now.nanos_since(append.sent_at) > self.horizon_nanos() {
             self.bytes_per_s = Some(rate);
         }

@@ -23,7 +23,7 @@ pub struct Budgets {
     journal_overfull: AtomicBool,
     /// The journal is so far over its bound that appends from other hosts are refused too.
     journal_flooded: AtomicBool,
-    /// When the rewrites so far would end at their rate, in nanoseconds.
+    /// The time at which the rewrites admitted so far would end if they ran at `REWRITE_BYTES_PER_S`, in nanoseconds.
     rewritten_until: AtomicU64,
 }
 
@@ -85,7 +85,8 @@ impl Budgets {
         self.journal_flooded.load(Ordering::Relaxed)
     }
 
-    /// Whether a log tail may be rewritten now. There is no limit while the host needs the space for proposals.
+    /// Whether a log tail may be rewritten now. The rate limit is lifted while the journal is overfull or the disk is
+    /// low on space, since proposals then depend on the freed segments.
     pub(crate) fn admit_rewrite(&self, now: Time, bytes: usize) -> bool {
         let nanos = (bytes as u64).saturating_mul(NANOS_PER_S) / REWRITE_BYTES_PER_S;
         let charge = |until: u64| (until <= now.0 + NANOS_PER_S).then(|| until.max(now.0) + nanos);

@@ -6,14 +6,15 @@
 //! *lagging*, and is not waited for. A peer that is only somewhat too slow gets a trial first, since the writes
 //! themselves may be starving that peer. Only groups that owe the peer entries are measured or delayed.
 //!
-//! Invariants: the rate is at least half of the rate measured before the throttling. A delay ends with time, not with
-//! an acknowledgement, and a throttling ends by itself, so a wrong count cannot stop writes.
+//! Invariants: writes are never slowed below half of the rate measured before the throttling. A group's delay ends at a
+//! fixed time instead of with an acknowledgement, and throttling expires by itself, so a miscounted debt cannot stop
+//! writes.
 
 use longboat_raft::Time;
 
 /// The interval at which rates are measured.
 const REVIEW_NANOS: u64 = 250_000_000;
-/// The new bytes admitted per hundred that the peer acknowledges.
+/// While writes are slowed, the bytes that may be appended, in percent of the bytes that the peer acknowledges.
 const SHARE_PERCENT: u64 = 80;
 /// The debt above which writes are slowed, unless the peer repays it within one review.
 const DEBT_BYTES_HIGH: u64 = 1 << 20;
@@ -23,14 +24,15 @@ const DEBT_BYTES_LOW: u64 = 128 << 10;
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 /// How long writes are slowed before the demand is measured again.
 const THROTTLE_NANOS_MAX: u64 = 10 * NANOS_PER_S;
-/// The consecutive reviews after which writes are slowed, and after which a peer is lagging.
+/// The number of consecutive rate measurements after which writes are slowed, and the number after which a peer counts
+/// as lagging.
 const REVIEWS_TO_THROTTLE: u8 = 2;
 const REVIEWS_TO_LAG: u8 = 8;
 /// The longest delay of a group.
 const DELAY_NANOS_MAX: u64 = 2 * NANOS_PER_S;
-/// The unused time that writes may make up for, since timers are coarse.
+/// The longest idle time whose unused allowance writes may spend in a burst, since timers fire late.
 const BURST_NANOS: u64 = 5_000_000;
-/// A group's turn is worth this much time at the admitted rate.
+/// In one turn, a group may append as many bytes as the admitted rate allows in this time.
 const TURN_NANOS: u64 = 10_000_000;
 const NANOS_PER_S: u64 = 1_000_000_000;
 
@@ -136,7 +138,7 @@ impl CatchUp {
         self.acknowledged.review(nanos);
         let demand = self.appended.review(nanos).max(self.appended.bytes_per_s());
         let (acknowledged, share) = (self.acknowledged.bytes_per_s(), self.share_bytes_per_s());
-        // A limit that has delayed nobody is outdated too.
+        // End the throttling if it has expired, or has delayed no write since the last review.
         self.throttle.take_if(|throttle| throttle.until <= now || throttle.paid_until <= since);
         let floor = self.throttle.as_ref().map_or((demand / 2).max(BYTES_PER_S_MIN), |t| t.floor_bytes_per_s);
         let is_high =

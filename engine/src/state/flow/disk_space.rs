@@ -2,8 +2,8 @@
 //!
 //! - Below one and a half times the reserve, the log store frees all the space that it can.
 //! - Below the reserve, local proposals other than deletions are refused, and leaders move to other hosts.
-//! - Below half of the reserve, deletions and appends are refused too, and leaders are notified. The rest is for votes,
-//!   membership changes, snapshots (which allow compaction) and other work that helps.
+//! - Below half of the reserve, deletions and appends are refused too, and leaders are notified. The remaining space is
+//!   kept for votes, membership changes, snapshots (which allow compaction) and other work that helps the host recover.
 //! - Below a quarter, saves and incoming snapshots are aborted: a snapshot could fill the disk, which fails the store
 //!   and the host.
 //!
@@ -73,14 +73,15 @@ impl DiskSpace {
         Some(self.free_bytes.load(Ordering::Relaxed)).filter(|&free| free != u64::MAX)
     }
 
-    /// Whether the log store and a backup's pins should free space. This starts early enough that garbage alone causes
-    /// no refusals.
+    /// Whether the log store should free disk space, and backups should release their pins. This becomes true early
+    /// enough that reclaimable data alone never causes writes to be refused.
     pub fn needs_reclaim(&self) -> bool {
         self.needs_reclaim.load(Ordering::Relaxed)
     }
 
-    /// The free space below which a pin that is taken now must be released. A host that is short of space already can
-    /// still give a backup, but the pin may use only a quarter of the space above the next refusal of writes.
+    /// The free space below which a backup's pin that is taken now must be released. A host that is already short of
+    /// space can still be backed up, but the pin may use only a quarter of the space that is left until the next
+    /// threshold for refusing writes.
     pub(crate) fn pin_floor_bytes(&self) -> u64 {
         let (free, reserve) = (self.free_bytes.load(Ordering::Relaxed), self.reserve_bytes);
         let refusal = [reserve, reserve / 2].into_iter().find(|&threshold| free >= threshold).unwrap_or(0);

@@ -1,8 +1,8 @@
-//! Holds keep new commands in their client queues while a backup fixes the moment that it captures. `step::held`
-//! applies the holds.
+//! A *hold* pauses new commands in their client queues, while a backup establishes the point in time that it captures.
+//! `step::held` enforces the holds.
 //!
-//! Invariants: a hold is neither stored nor replicated, and ends by itself at its deadline. No hold covers the catalog.
-//! No safety property depends on a hold.
+//! Invariants: a hold is neither stored nor replicated, and ends by itself at its deadline. The catalog's commands are
+//! never paused. No safety property depends on a hold.
 
 use crate::state::HostShared;
 use longboat_raft::{GroupId, Time};
@@ -33,8 +33,8 @@ impl Holds {
 }
 
 impl HostShared {
-    /// Holds the new commands of `groups`, or of all groups, until `until`. Replaces the earlier hold of `owner`, so a
-    /// deadline in the past releases that hold. Returns whether a hold has begun.
+    /// Pauses the new commands of `groups`, or of all groups, until `until`. Replaces the earlier hold of `owner`, so a
+    /// deadline in the past releases that hold. Returns whether a new hold has begun.
     pub fn hold_commands(&self, owner: u64, groups: Option<BTreeSet<GroupId>>, until: Time) -> bool {
         let now = self.clock.now();
         let mut holds = self.holds.by_owner.lock();

@@ -9,10 +9,11 @@
 //! within their own cache limit could keep the host refusing forever. Applying makes more entries evictable without
 //! notifying a step worker, so each refused client wakes them all.
 //!
-//! Proposals that are still queued or parked count against the same limit, but only for the groups that let them pile
-//! up. Otherwise a few groups without a leader would block all others. Clients charge a chunk in large steps, and the
-//! worker charges the rest if the chunk has to wait, so small proposals that flow do not write to the total.
-//! Copies of forwarded proposals are charged in the same way, and are not kept while the host is over the limit.
+//! Proposals that are still queued or parked count against the same limit, but only the groups in which they pile up
+//! refuse further proposals. Otherwise a few groups without a leader would block all others. Clients add a chunk's size
+//! to the host's total in large steps, and the worker adds the remainder only if the chunk has to wait. So small
+//! proposals that do not wait never write to the shared counter. Copies of forwarded proposals are charged in the same
+//! way, and are not kept while the host is over the limit.
 //!
 //! Invariants:
 //! - The total matches the replicas as of each worker's last round.
@@ -30,10 +31,11 @@ const APPENDS_PERCENT: u64 = 200;
 /// A follower with unapplied entries refuses appends above the limit divided by this. Otherwise one stalled state
 /// machine could use the whole budget and block all clients of the host.
 const OF_ONE_GROUP: u64 = 4;
-/// The bytes that a chunk, or a replica's forwarded proposals, may take without a charge. Copying this many bytes takes
-/// far longer than a charge.
+/// The bytes that a chunk, or a replica's forwarded proposals, may use without being added to the host's total. Copying
+/// this many bytes takes far longer than updating that total.
 pub(crate) const UNCHARGED_BYTES_MAX: usize = 32 << 10;
-/// A queue above the limit divided by this has piled up, even if its group has a leader.
+/// A group's queue counts as piled up if it exceeds the memory limit divided by this number, even if the group has a
+/// leader.
 const OF_ONE_QUEUE: u64 = 16;
 /// The multiple of the limit above which queued proposals alone make all groups refuse more.
 const QUEUED_TIMES_LIMIT: u64 = 2;
@@ -106,8 +108,8 @@ impl LogMemory {
         (self.bytes_max.saturating_sub(self.bytes()) / 2) as usize
     }
 
-    /// Adds a worker's change since its last round. Concurrent calls may set the flags from a stale total, so every
-    /// round repeats this while anything is refused.
+    /// Adds the change in a worker's log bytes since its last round. Concurrent calls may set the refusal flags from a
+    /// stale total, so every round calls this again while anything is refused.
     pub(crate) fn add(&self, delta: i64) {
         let before = self.bytes.fetch_add(delta as u64, Ordering::Relaxed);
         let now = before.wrapping_add(delta as u64);

@@ -6,15 +6,15 @@
 //! member's store if it was known when the member was added. Otherwise, as after an import, the member is *bound* to
 //! the first store that its host presents.
 //!
-//! A wiped host can also bootstrap an initial member again after the member was removed, so that member's ID is fenced
-//! too.
+//! A wiped host can also bootstrap one of a group's initial members again, after the group has removed that member. So
+//! the IDs of removed initial members are fenced too.
 //!
 //! The table also holds each store's last known position, for the rollback check (see [`super::incarnations`]).
 //!
 //! Invariants:
 //! - A store is checked before its first frame is delivered.
-//! - Fencing lasts as long as the replica that it protects, since replica IDs are never reused. It survives a restart,
-//!   because the old store ID is kept until the fence is durable.
+//! - A member stays fenced for as long as the local replica of its group exists, since replica IDs are never reused.
+//!   The fence survives a restart, because the file keeps the old store ID until the fence is durable.
 //! - A host's first store is trusted, since any predecessor is unknown.
 
 use crate::events::HostEvent;
@@ -47,7 +47,7 @@ const FILE_BYTES_MAX: u64 = 256 << 20;
 struct PeerRecord {
     /// The peer's store and its highest known position.
     standing: StorePosition,
-    /// Keyed by epoch, since an import may reuse a replica ID.
+    /// The fenced members on this peer. Each name includes the epoch, since an import may reuse a replica ID.
     fenced: BTreeSet<Name>,
     /// Members with no store in their membership, which are bound to the peer's current store.
     bound: BTreeSet<Name>,
@@ -77,7 +77,7 @@ pub struct PeerFile {
 pub struct PeerStores {
     /// The stores that were declared lost, and the groups that continue without them.
     pub recoveries: Recoveries,
-    /// The history that this store shares with its peers.
+    /// This store's timeline, which decides with which peers it may exchange frames after an offline restore.
     pub timeline: Arc<Timeline>,
     table: RwLock<BTreeMap<HostId, PeerRecord>>,
     /// Incremented whenever a member's fencing may change.
@@ -289,8 +289,9 @@ impl PeerStores {
         members.hosts.iter().filter(is_fenced).map(|(replica, _)| *replica).collect()
     }
 
-    /// Whether a former member is fenced. The member may then belong to a group that wiped hosts have begun anew. Such
-    /// a group has the same history, and repeats the terms and indexes of the real group.
+    /// Whether a member that the group has removed is fenced. If so, its messages may come from a duplicate of the
+    /// group that wiped hosts have bootstrapped again. Such a duplicate has the same epoch and fingerprint as the real
+    /// group, and reuses its terms and indexes.
     pub(crate) fn is_former_member_fenced(&self, host: HostId, name: Name, initial: &Membership) -> bool {
         let (.., replica) = name;
         let member = initial.hosts.get(&replica).filter(|member| member.host == host);
@@ -298,8 +299,9 @@ impl PeerStores {
         self.table.read().get(&host).is_some_and(|known| known.fences(name, store))
     }
 
-    /// The store that a member is held to, or [`STORE_NOT_KNOWN`]. A member that is not bound yet may be on a later
-    /// store than the last store that its host has presented.
+    /// The ID of the store that a member must be on in order not to be fenced, or [`STORE_NOT_KNOWN`]. It is unknown
+    /// for a member that is not bound yet, since that member may be on a newer store than the last one that its host
+    /// has presented.
     pub fn store_of(&self, group: GroupId, epoch: GroupEpoch, replica: ReplicaId, member: Member) -> StoreId {
         let is_held = |known: &&PeerRecord| {
             member.store.is_zero()
@@ -352,8 +354,8 @@ impl PeerStores {
         }
     }
 
-    /// Whether new bindings need a write. True only once until the write begins, since thousands of groups may start
-    /// one by one.
+    /// Whether the caller must schedule a write of the table because of new bindings. Returns true only once until that
+    /// write begins, so that thousands of groups that start one by one share a write.
     pub(crate) fn needs_persist(&self) -> bool {
         self.dirty.load(Ordering::Relaxed) && !self.persist_scheduled.swap(true, Ordering::AcqRel)
     }
@@ -423,8 +425,8 @@ impl PeerStores {
         self.table.read().get(&host).map(|known| known.standing)
     }
 
-    /// Handles a peer's incarnation. Returns the position that the peer must confirm, unless the incarnation is the
-    /// first or the latest that was seen.
+    /// Handles the incarnation that a peer has presented. Returns the store position that the peer must confirm in a
+    /// rollback check. Returns `None` if this incarnation is already the known one, or if none was known before.
     pub(crate) fn shown(&self, host: HostId, incarnation: u64) -> Option<StorePosition> {
         let mut table = self.table.write();
         let known = table.get_mut(&host)?;
@@ -586,7 +588,8 @@ mod tests {
         assert_eq!(stores.fenced(GroupId(7), FIRST, &first), [ReplicaId(2)]);
         assert!(stores.fenced(GroupId(8), FIRST, &first).is_empty(), "a group created later");
         assert!(stores.fenced(GroupId(7), GroupEpoch(2), &first).is_empty(), "a later epoch");
-        // The old store is back, but the promises made in between are unknown.
+        // The member stays fenced when the old store returns, since that store lacks the votes and acknowledgements
+        // that the other store gave meanwhile.
         assert_eq!(stores.seen(HostId(2), A, Vec::new), Seen::Another { before: B });
         assert_eq!(stores.fenced(GroupId(7), FIRST, &first), [ReplicaId(2)]);
     }

@@ -18,7 +18,8 @@ const NANOS_PER_MILLI: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerHealth {
     reported: HostHealth,
-    /// The peer's stalled step workers. The duration is rounded down to the election timeout of a local replica.
+    /// The peer's stalled step workers. The stall's duration is rounded down to the nearest election timeout that a
+    /// local replica uses.
     stalled: StalledWorkers,
     is_lagging: bool,
     /// The peer's sync latency (0 if unknown) and the age of its oldest pending write, as of its last heartbeat.
@@ -29,7 +30,8 @@ pub(super) struct PeerHealth {
 }
 
 impl PeerHealth {
-    /// The part of the peer's health that replicas keep a copy of, as suspicions of their members.
+    /// The peer's stalled workers, and whether its disk is stalled. Replicas cache this as suspicions of their members,
+    /// so they must be notified of changes.
     fn stalls(&self) -> (StalledWorkers, bool) {
         (self.stalled, self.reported == HostHealth::Unfit(HealthCause::DiskStalled))
     }
@@ -38,7 +40,8 @@ impl PeerHealth {
 impl Peer {
     fn health(&self) -> HostHealth {
         let known = *self.health.lock();
-        // Nothing clears the suspicion of a peer that no longer shares a group.
+        // Ignore the suspicion of a peer that no longer shares a group with this host, because nothing would ever clear
+        // it.
         let is_suspected = self.suspected.load(Ordering::SeqCst) && self.shares.load(Ordering::Relaxed) > 0;
         match known.reported {
             // A host with a stalled disk sends reports but no heartbeats.
@@ -92,7 +95,8 @@ impl PeerTable {
         self.shortest_timeout().is_some_and(|timeout| writing_nanos >= timeout / 2)
     }
 
-    /// Rounds the duration down to an election timeout, so that it changes only when further groups are affected.
+    /// Rounds a stall's duration down to the nearest election timeout of a local group, so that the result changes only
+    /// when the stall begins to affect more groups.
     fn effective_stalls(&self, stalled: StalledWorkers) -> Option<StalledWorkers> {
         let timeouts = (stalled.mask != 0).then(|| self.timeouts.lock())?;
         let millis = timeouts.keys().filter_map(|nanos| u32::try_from((nanos & !LAST_RESORT) / NANOS_PER_MILLI).ok());
@@ -111,7 +115,8 @@ impl HostShared {
         self.peers.peers.read().get(&host).map_or(HostHealth::Fit, |peer| peer.health())
     }
 
-    /// Whether a peer should be handed leaders. A disk that looks slow counts at once, since judging it takes seconds.
+    /// How suitable a peer is as the target of a leadership transfer. A disk that merely looks slow already makes the
+    /// peer reluctant, since the peer needs seconds to judge its disk.
     pub(crate) fn willingness_of(&self, host: HostId) -> Willingness {
         let reported = self.peers.known(host).map_or(0, |peer| peer.health.lock().sync_nanos);
         let median = || {
@@ -133,7 +138,8 @@ impl HostShared {
         }
     }
 
-    /// Takes a peer's health from its valid status, and tells the replicas if a stall has begun or ended.
+    /// Updates a peer's health from its latest unexpired status message, and tells the replicas if a stall has begun or
+    /// ended.
     pub(crate) fn refresh_health(&self, now: Time, peer: &Peer) {
         let status = self.status_of(now, peer.host);
         let reported = match HostHealth::from_code(status.health).unwrap_or_default() {
@@ -150,7 +156,7 @@ impl HostShared {
         if has_changed {
             self.peers.version.fetch_add(1, Ordering::SeqCst);
             for worker in self.mailboxes.all_step() {
-                // Each event reaches only the replicas that it concerns.
+                // Send both events, since the workers pass each event only to the replicas that it concerns.
                 worker.command(Command::Peer(PeerEvent::Reachable(peer.host)));
                 worker.command(Command::Peer(PeerEvent::Suspected(peer.host)));
             }

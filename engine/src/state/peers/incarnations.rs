@@ -9,11 +9,12 @@
 //!   the next incarnation began. They fence the host until it confirms (see `net::failure_detector`).
 //! - A host that cannot confirm marks its directory permanently and stops serving. Its replicas must be replaced.
 //!
-//! This suffices because every promise of a replica rests on a journal record, and the position counts the records of
-//! all groups. Without a rollback it never decreases, since only records not yet reported durable can be lost. A copy
-//! taken before some position either lacks the incarnation that reached it, or has a successor that began before it. A
-//! peer can miss only the records since the last heartbeat that it received or, if it restarts itself, those of the
-//! preceding ten seconds. It never misses an incarnation.
+//! This check suffices because every vote and acknowledgement of a replica is backed by a journal record, and the
+//! position counts the records of all groups. Without a rollback the position never decreases, since only records not
+//! yet reported durable can be lost. A copy that was made before some position either lacks the incarnation that
+//! reached that position, or records that the next incarnation began at a lower position. A peer can overlook only the
+//! loss of the records written since the last heartbeat that it received or, if the peer itself restarts, in the
+//! preceding ten seconds. It never overlooks the loss of a whole incarnation.
 //!
 //! Invariants: incarnations increase regardless of the system clock. A marked directory never serves again.
 
@@ -39,7 +40,7 @@ struct Incarnation {
     began_at: u64,
 }
 
-/// A point in a store's history.
+/// How far a store had written its journal, and in which incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorePosition {
     /// The store.
@@ -57,7 +58,7 @@ pub struct Incarnations {
     /// The last durable journal record.
     place: AtomicU64,
     file: PeerFile,
-    /// Held while the directory is marked.
+    /// Locked while the rolled-back mark is being written.
     marking: Mutex<()>,
 }
 
@@ -117,8 +118,8 @@ impl Incarnations {
         self.store
     }
 
-    /// Whether this store's history includes `heard`. Returns `None` for another store ID; the peer learns of that
-    /// change separately.
+    /// Whether this store has everything that it had written at the position `heard`, which means that it was not
+    /// rolled back. Returns `None` for another store ID; the peer learns of that change separately.
     pub fn follows(&self, heard: StorePosition) -> Option<bool> {
         (heard.store == self.store).then(|| self.has(heard))
     }
@@ -170,7 +171,7 @@ fn decode(bytes: &[u8]) -> Option<(bool, Vec<Incarnation>)> {
     let (items, []) = items.as_chunks::<INCARNATION_BYTES>() else { return None };
     let list: Vec<_> =
         items.iter().map(|i| Incarnation { incarnation: word(&i[..8]), began_at: word(&i[8..]) }).collect();
-    // The numbers must increase, and the last must have a successor.
+    // The incarnation numbers must increase, and the last must be below `u64::MAX` so that a next number exists.
     let grows = list.is_sorted_by(|a, b| a.incarnation < b.incarnation);
     let good = grows && list.last().is_none_or(|last| last.incarnation < u64::MAX);
     good.then_some((u32::from_le_bytes(*marked) != 0, list))

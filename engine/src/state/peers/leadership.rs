@@ -2,7 +2,8 @@
 //! progress.
 //!
 //! Invariants: a peer's status is a hint that affects only the choice of transfer targets. It expires unless it is
-//! repeated, and ends with the peer's incarnation. Progress counts only for the latest request.
+//! repeated, and ends with the peer's incarnation. A worker's reported drain progress is ignored unless it refers to
+//! the latest request.
 
 use crate::group::admin::Reply;
 use crate::mailbox::Command;
@@ -149,7 +150,8 @@ impl Leadership {
         !self.quotas.lock().is_empty()
     }
 
-    /// Offers a leader to the hosts with a quota, largest first, and charges the host for which `give` returns true.
+    /// Calls `give` for each host that has quota left, largest quota first, until `give` accepts a host for a
+    /// leadership transfer. Decrements that host's quota, and returns whether a host was accepted.
     pub(crate) fn spend_quota(&self, mut give: impl FnMut(HostId) -> bool) -> bool {
         let mut quotas = self.quotas.lock();
         let mut hosts: Vec<(HostId, u32)> = quotas.iter().map(|(host, left)| (*host, *left)).collect();
@@ -176,7 +178,8 @@ impl Leadership {
 }
 
 impl HostShared {
-    /// Whether the cluster is new, and is to balance itself. An upgrade starts no moves.
+    /// Whether the cluster balances its leaders by default. Only new clusters do, so that an upgrade never starts
+    /// moving leaders.
     pub fn balances_by_default(&self) -> bool {
         self.config.balances_new_cluster && self.oldest_store_level() >= DEFAULT_BALANCING_LEVEL
     }
@@ -190,7 +193,8 @@ impl HostShared {
     /// Whether balancing may move this replica's leadership.
     pub(crate) fn balances_leader_of(&self, group: GroupId, replica: ReplicaId) -> bool {
         let is_of_factory = || self.factories.machine_of(group, replica).is_some_and(|it| !self.factories.merges(&it));
-        // The catalog causes no significant load, and each new leader starts the controller's delays again.
+        // The catalog's leader is not balanced: it causes no significant load, and each change of that leader restarts
+        // the controller's timers.
         !self.factories.is_catalog(group)
             && self.leadership.balancing.get().is_some_and(|&(_, scope)| scope == Scope::All || is_of_factory())
     }
@@ -198,7 +202,7 @@ impl HostShared {
 
 /// A leader moves for its host's health only to a more willing host, so it never moves in a circle.
 impl HostHealth {
-    /// Whether the host takes leaders: always, only from a host that cannot keep them, or never.
+    /// Whether the host accepts leadership transfers: always, only from a host that cannot keep its leaders, or never.
     pub(crate) fn willingness(self) -> Willingness {
         match self {
             Self::Fit => Willingness::Willing,
@@ -269,7 +273,7 @@ impl HostShared {
         self.peers_with(|health| !health.is_unfit() && health.cause() != Some(HealthCause::Draining))
     }
 
-    /// The peer's valid status, or the default.
+    /// The peer's latest status, or the default if that status has expired or is from an earlier incarnation.
     pub(crate) fn status_of(&self, now: Time, host: HostId) -> LeadershipStatus {
         let incarnation = self.peers.known(host).map_or(0, |peer| peer.started().incarnation);
         let is_valid = |peer: &&PeerState| now < peer.valid_until && peer.status.incarnation >= incarnation;

@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How long a statement from another timeline shows that its sender runs. It is repeated several times a second.
+/// How long a statement from a host on another timeline is taken as proof that this host is running. Such a host
+/// repeats its statement several times a second.
 const STATEMENT_LIFE_NANOS: u64 = 3_000_000_000;
 
 /// What is known about the connections to one peer.
@@ -91,9 +92,9 @@ impl HostShared {
         self.transport.upgrade()?.link_fault(host)
     }
 
-    /// Whether `host` responds although no call reaches it, and so may be serving with others: it is on another
-    /// timeline, or has a link fault. In the latter case, a process with another store is a replacement or a stranger,
-    /// and says nothing about the host.
+    /// Whether `host` is evidently running although no call reaches it, so that it may still be serving together with
+    /// other hosts. This is so if it is on another timeline, or has a link fault. A link fault is ignored if the
+    /// answering process has another store ID, since that process is a replacement or an unrelated host.
     pub fn responds_despite_fault(&self, host: HostId) -> bool {
         let stated_at = self.links.get(host).stated_apart_at;
         if stated_at.is_some_and(|at| self.clock.now() < at.plus_nanos(STATEMENT_LIFE_NANOS)) {

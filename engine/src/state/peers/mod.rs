@@ -28,7 +28,7 @@ pub type HostListener = Box<dyn Fn(HostId, bool) + Send + Sync>;
 #[derive(Debug)]
 pub struct QuiesceSums {
     count: AtomicU64,
-    /// The sum of all buckets, which read checks need as of one moment.
+    /// The sum of all buckets. It is kept separately, because read checks must read it atomically.
     sum: AtomicU64,
     buckets: [AtomicU64; DIGEST_BUCKETS],
 }
@@ -192,7 +192,7 @@ impl PeerTable {
         self.timeouts.lock().keys().map(|timeout| timeout & !LAST_RESORT).filter(|nanos| *nanos > silent_nanos).min()
     }
 
-    /// Extends a suspicion to the groups whose election timeout this silence has reached.
+    /// Makes the groups whose election timeout is at most `silent_nanos` suspect the peer too.
     pub(crate) fn extend_suspicion(&self, peer: &Peer, silent_nanos: u64) {
         peer.silent_nanos.store(silent_nanos, Ordering::SeqCst);
         self.version.fetch_add(1, Ordering::SeqCst);
@@ -204,7 +204,8 @@ impl PeerTable {
         peers.values().filter(|p| p.suspected.load(Ordering::SeqCst)).map(|p| p.host).collect()
     }
 
-    /// Marks a host; workers see the new version no earlier than the mark.
+    /// Sets or clears the suspicion of a peer. The version is raised afterwards, so a worker that sees the new version
+    /// also sees the change.
     pub(crate) fn suspect(&self, peer: &Peer, suspected: bool) {
         peer.suspected.store(suspected, Ordering::SeqCst);
         peer.silent_nanos.store(0, Ordering::SeqCst);
@@ -283,7 +284,7 @@ impl std::fmt::Debug for PeerTable {
     }
 }
 
-/// Sorts an election timeout after all others.
+/// A flag bit that makes an election timeout sort after all unflagged timeouts.
 const LAST_RESORT: u64 = 1 << 63;
 
 /// A replica's election timeout as the peer table counts it. The catalog's timeout counts only if no other group runs,

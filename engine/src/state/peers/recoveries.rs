@@ -1,9 +1,10 @@
-//! What this host has promised in recoveries from a lost quorum: the file `recovery`.
+//! The `recovery` file, which stores the decisions that this host has accepted during recoveries from a lost quorum.
 //!
 //! Invariants:
 //! - A change is durable before it takes effect.
 //! - A ban lasts until a restore of the whole cluster brings its host back.
-//! - A group has one order per epoch: the first one that this host accepted. Only its `is_whole` may be withdrawn.
+//! - A group has one order per epoch: the first one that this host accepted. An accepted order never changes, except
+//!   that its `is_whole` may be cleared.
 
 use crate::group::GroupShared;
 use crate::state::HostShared;
@@ -26,8 +27,8 @@ const BANNED: &str = "`longboat cluster recover` has declared this host lost, an
     stop it, move its data directory away and keep it, since it may have the only copy of some writes, and start the host \
     with an empty one";
 
-/// The decision that one replica continues a group alone, in a new epoch. With host zero it only ends the earlier
-/// epochs.
+/// The decision that one replica continues a group alone, in a new epoch. If `host` is zero, the order only ends the
+/// earlier epochs, and no replica continues the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochOrder {
     /// The group.
@@ -42,7 +43,8 @@ pub struct EpochOrder {
     pub is_whole: bool,
     /// The hosts that the operator named as lost.
     pub lost: BTreeSet<HostId>,
-    /// The children of splits in the log that no survivor has, with the epochs in which this host creates them.
+    /// The groups that splits in the replica's log create and that no surviving host stores, each with the epoch in
+    /// which this host creates it.
     pub children: BTreeMap<GroupId, GroupEpoch>,
 }
 
@@ -53,8 +55,8 @@ impl EpochOrder {
         Self { group, epoch, host: HostId::ZERO, replica: ReplicaId::ZERO, is_whole: false, lost, children }
     }
 
-    /// Says that a gone group's keys belong to its ancestor again, whose incarnation `owner` continues from before
-    /// their split.
+    /// Builds the order that gives the keys of a gone group back to its ancestor `owner`, which continues from a state
+    /// before it split that group off.
     pub fn absorbed(group: GroupId, unused: GroupEpoch, owner: GroupIdentity) -> Self {
         Self { children: [(owner.group, owner.epoch())].into(), ..Self::ending(group, unused) }
     }
@@ -105,8 +107,8 @@ pub struct Recoveries {
     unusable: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
     /// The later epoch for which a local replica of each group was stopped. Not durable.
     successors: Mutex<BTreeMap<GroupId, GroupEpoch>>,
-    /// For each replica that has stopped after following its group, a hash of the peers' incarnations then. Not
-    /// durable.
+    /// For each stopped replica that had been in contact with a leader, a hash of the peers' incarnations at the time
+    /// of its stop. Not durable.
     contacts: Mutex<BTreeMap<GroupId, u64>>,
 }
 
@@ -156,7 +158,7 @@ impl Recoveries {
         self.contents.read().banned.iter().copied().collect()
     }
 
-    /// What has been declared lost of a host that has this store.
+    /// Whether a recovery has declared this `store` of `host` lost, or only another store of that host, or neither.
     pub(crate) fn ban_of(&self, host: HostId, store: Option<StoreId>) -> Ban {
         let banned = &self.contents.read().banned;
         if let Some(store) = store.filter(|store| banned.contains(&(host, *store))) {
@@ -230,7 +232,8 @@ impl Recoveries {
             let Some(snapshot) = (state.bootstrap.epoch <= new.epoch).then_some(&state.snapshot) else { return false };
             // A crash may separate the epoch's bootstrap record from the record of its snapshot.
             let has_begun = state.bootstrap.epoch == new.epoch && snapshot.is_some();
-            // The local replica has joined under the ID of the chosen replica, whose data is lost.
+            // The local replica has the ID of the chosen replica, but is an empty replica that has joined since. The
+            // chosen replica's data is lost.
             let is_empty = !new.is_child
                 && state.bootstrap.epoch < new.epoch
                 && snapshot.is_none()
@@ -304,8 +307,9 @@ impl HostShared {
         named.into_iter().filter(|host| self.is_banned(*host)).collect()
     }
 
-    /// Whether the group's replica has had a leader since a peer last started. If not, that peer may have imported a
-    /// later epoch without its knowledge. A running replica that once had a leader would have been told.
+    /// Whether the group's replica has had a leader since any peer last started. If not, that peer may have imported a
+    /// later epoch of the group without the replica's knowledge. A running replica that once had a leader would have
+    /// been told of such an epoch.
     pub fn has_followed(&self, group: GroupId) -> bool {
         let contact = self.stores.recoveries.contacts.lock().get(&group).copied();
         self.group(group).is_some_and(|shared| shared.published.catch_up_target().is_some())
@@ -340,7 +344,8 @@ impl HostShared {
     /// If the file cannot be written.
     pub fn ban(&self, stores: &[(HostId, StoreId)]) -> io::Result<()> {
         let written = self.stores.recoveries.change(|contents| contents.banned.extend(stores));
-        // Also with a full disk. The peers tell it again after a restart.
+        // Stop serving even if the write has failed, as on a full disk. After a restart, the peers tell the host of its
+        // ban again.
         if stores.contains(&(self.config.host, self.incarnations.store())) {
             self.fail_as_lost();
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 /// What an operator can do about a deferred replica.
 pub(crate) const REMEDY: &str = "wait for the other group's replica on this host; if it is stopped, start or remove it";
 
-/// Each group's deferrals in a row, and the reason for the last.
+/// For each group, how many times in a row it was deferred, and the reason for the last deferral.
 #[derive(Default)]
 pub(crate) struct Deferrals(Mutex<BTreeMap<GroupId, (u32, String)>>);
 

@@ -1,6 +1,6 @@
 //! The application's state machine factories, and the replicas that they manage.
 //!
-//! A replica is *managed* if the catalog names its factory, or a factory adopts its group.
+//! A replica is *managed* if the `placement` file names its factory, or a factory adopts its group.
 //!
 //! Invariant: a state machine's storage is deleted only while its group has no replica here.
 
@@ -40,7 +40,8 @@ pub trait MachineFactory: Send + Sync {
         false
     }
 
-    /// Whether the factory builds state machines of this type. Only a factory with versions must know.
+    /// Whether the factory builds state machines of this type. Only a factory that declares versions needs to implement
+    /// this.
     fn builds(&self, _machine_type: TypeId) -> bool {
         false
     }
@@ -80,14 +81,14 @@ pub struct BuiltReplica {
     pub machine_type: TypeId,
 }
 
-/// A built replica whose record may not be durable yet.
+/// A built replica whose entry in the `placement` file may not be durable yet.
 pub struct RecordedReplica {
     built: BuiltReplica,
     version: u64,
 }
 
 impl RecordedReplica {
-    /// Makes the record durable. Blocks.
+    /// Makes the replica's entry in the `placement` file durable. Blocks.
     ///
     /// # Errors
     /// If the `placement` file cannot be written.
@@ -110,7 +111,7 @@ pub struct Factories {
     finalized: RwLock<BTreeMap<String, u32>>,
     /// At least one factory has a later version than its finalized version.
     has_unfinalized: AtomicBool,
-    /// The groups that the host's cluster record has named since it opened.
+    /// The groups that the host's cluster record has named as the catalog since the host opened.
     cluster_catalogs: Mutex<BTreeSet<GroupId>>,
 }
 
@@ -192,7 +193,7 @@ impl Factories {
         self.all().iter().find(|factory| factory.name() == machine).cloned()
     }
 
-    /// The catalog, if the host has factories.
+    /// The `placement` file, if the host has factories.
     pub fn catalog(&self) -> Option<&PlacementFile> {
         self.file.get()
     }
@@ -252,7 +253,7 @@ impl Factories {
         }
     }
 
-    /// The record of a managed replica.
+    /// The entry of a managed replica in the `placement` file.
     pub fn record_of(&self, group: GroupId, replica: ReplicaId) -> Option<Managed> {
         self.catalog()?.replica(group).filter(|managed| managed.replica == replica)
     }
@@ -292,20 +293,20 @@ impl Factories {
         self.refuses.load(Ordering::SeqCst)
     }
 
-    /// Calls a factory, and records nothing.
+    /// Has a factory build a replica, without adding the replica to the `placement` file.
     pub fn build(&self, group: GroupId, managed: &Managed) -> Result<BuiltReplica, StartError> {
         let factory = self.find(&managed.machine).ok_or(StartError::NoMachine(group))?;
         guarded(|| factory.build(group, managed.replica, managed.witness))
             .map_err(|reason| StartError::Machine { group, reason })
     }
 
-    /// Deletes the storage of a replica that is not stored. Either an import has replaced the replica, or the replica
-    /// is a child that does not start.
+    /// Deletes the state machine storage of a replica that the log store does not contain. Either an import has
+    /// replaced the replica, or the replica is the child of a split and will not be started.
     pub(crate) fn delete_unused(&self, machine: &str, group: GroupId, replica: ReplicaId) -> Result<(), String> {
         self.find(machine).map_or(Ok(()), |factory| guarded(|| factory.delete(group, replica)))
     }
 
-    /// Deletes the storage of a managed replica that has a tombstone, and then its record.
+    /// Deletes the storage of a managed replica that has a tombstone, and then its entry in the `placement` file.
     pub(crate) fn delete_storage(&self, group: GroupId, replica: ReplicaId) -> Result<(), String> {
         let Some(factory) = self.machine_of(group, replica).and_then(|name| self.find(&name)) else { return Ok(()) };
         let record = self.record_of(group, replica);
@@ -313,7 +314,7 @@ impl Factories {
             guarded(|| factory.delete(group, replica))
                 .map_err(|reason| format!("cannot delete the storage of replica {replica}: {reason}"))?;
         }
-        // Not flushed: after a crash the deletion is repeated.
+        // This change need not be flushed: if a crash loses it, the deletion is simply repeated.
         if let Some(catalog) = self.catalog().filter(|_| record.is_some()) {
             catalog.set_replica(group, None);
         }

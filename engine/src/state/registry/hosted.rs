@@ -65,8 +65,8 @@ impl HostedReplica {
         self.membership.hosts.is_empty()
     }
 
-    /// Whether the replica may belong to the group that has this history. A blank replica has not learned its own
-    /// history.
+    /// Whether the replica may belong to the group with this epoch and fingerprint. This is always true for a blank
+    /// replica, which has not learned its own fingerprint yet.
     pub fn may_share(&self, history: History) -> bool {
         self.is_blank() || Relation::of(self.history(), history) == Relation::Same
     }

@@ -19,7 +19,8 @@ impl Imports {
         self.0.lock().remove(&group);
     }
 
-    /// Whether a task has added the group. Ask this before looking for its replica.
+    /// Whether the group is being imported. Check this before looking up the group's replica, which may be missing
+    /// during the import.
     pub fn contains(&self, group: GroupId) -> bool {
         self.0.lock().contains(&group)
     }

@@ -1,7 +1,7 @@
 //! The state machines that a host has yet to close, and the delivery of their errors.
 //!
-//! A replica with an in-memory state machine leaves the registry before the state machine is closed, so a closing host
-//! finds the state machine here.
+//! A replica with an in-memory state machine is removed from the registry before its state machine is closed. A closing
+//! host could not find that state machine in the registry, so this table lists it until it is closed.
 //!
 //! Invariant: no replica handle is dropped and no waiter is woken under the lock.
 
@@ -26,7 +26,7 @@ struct State {
     unclosed: BTreeMap<(GroupId, usize), Unclosed>,
     /// The replicas whose state machine is closed, until their last handle is dropped.
     closed: BTreeMap<(GroupId, usize), Weak<GroupShared>>,
-    /// The first error that had no waiter.
+    /// The first error of a state machine's close for which no caller was waiting.
     unreported: Option<(GroupId, ReplicaId, String)>,
     /// The number of later errors that had no waiter.
     others: usize,
@@ -66,7 +66,8 @@ impl MachineCloses {
         pending
     }
 
-    /// Reports a close that has returned. `mark_closed` runs under the lock, so that no waiter is added too late.
+    /// Reports the result of a state machine's close to its waiters. `mark_closed` runs under the lock, so that no
+    /// waiter can be added after the waiters have been taken.
     pub(crate) fn finish(&self, shared: &GroupShared, error: Option<String>, mark_closed: impl FnOnce()) {
         let mut state = self.0.lock();
         mark_closed();

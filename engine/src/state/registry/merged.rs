@@ -1,7 +1,8 @@
 //! `MergedGroups`: the groups that were merged into others, and deleted in their first epoch.
 //!
-//! A queue produces merged groups without end, so the catalog and each host keep intervals of IDs in place of records.
-//! IDs are allocated in order, so the gaps between the intervals are mostly the live groups.
+//! A key space that is used as a queue merges ranges without end. So the catalog and each host store intervals of
+//! merged group IDs, instead of a record per group. IDs are allocated in order, so the gaps between the intervals are
+//! mostly the live groups.
 
 use longboat_raft::GroupId;
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,8 @@ impl MergedGroups {
         self.intervals.range(..=group.0).next_back().is_some_and(|(_, last)| group.0 <= *last)
     }
 
-    /// Whether a group of this factory may be in the set. The groups' origins are forgotten, so nothing else can tell.
+    /// Whether some group in the set belonged to this factory. The set does not store the groups' origins, so the
+    /// factory is the only remaining evidence of a group's identity.
     pub fn has_factory(&self, factory: Option<&str>) -> bool {
         factory.is_some_and(|factory| self.factories.contains(factory))
     }

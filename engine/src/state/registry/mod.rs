@@ -101,7 +101,8 @@ impl ReplicaRegistry {
         stopped.keys().chain(running.keys()).chain(quarantined.keys()).copied().collect()
     }
 
-    /// Whether a group that `is_counted` has a replica here that is stored, and is not waiting to join.
+    /// Whether this host has a replica that is past joining or waiting for its seat, among the groups that `is_counted`
+    /// selects.
     pub(crate) fn has_begun(&self, is_counted: impl Fn(GroupId) -> bool) -> bool {
         let is_stored = |s: &GroupState| s.quarantined.is_some() || !stored_membership(s).hosts.is_empty();
         let is_running = |shared: &GroupShared| !shared.is_unseated() && !shared.membership().hosts.is_empty();
@@ -279,15 +280,16 @@ impl ReplicaRegistry {
         lifecycle: &Lifecycle,
     ) -> Result<(), StartError> {
         let mut stopped = self.stopped.lock();
-        // A removal may have begun, or even finished, while the logs were being read.
+        // The removal of a replica's data may have begun, or even finished, while the caller was reading the replicas'
+        // logs.
         let removing = replicas.iter().map(|shared| shared.group).find(|group| self.is_removing(*group));
         let removed = || restarted.iter().copied().find(|group| !stopped.contains_key(group));
         if let Some(group) = removing.or_else(removed) {
             return Err(StartError::BeingRemoved(group));
         }
         let mut running = self.running.write();
-        // Checked under the lock: a closing host sets the flag before it drains the map, and would never stop a later
-        // replica.
+        // Check this under the lock. A closing host sets the flag and then empties the map, so it would never stop a
+        // replica that was added afterwards.
         if lifecycle.is_closing() {
             return Err(StartError::Closed("the host is closing".to_owned()));
         }
@@ -309,7 +311,8 @@ impl ReplicaRegistry {
     pub(crate) fn finish_stop(&self, state: GroupState) -> Option<Arc<GroupShared>> {
         let mut stopped = self.stopped.lock();
         self.unloading.lock().remove(&state.group);
-        // Record the failure first, so that whoever no longer finds the replica finds its failure.
+        // Record the failure before removing the replica, so that a caller who no longer finds the replica does find
+        // the failure.
         if let Some(failed) = self.get(state.group).filter(|shared| has_failed(shared)) {
             self.record_failure(Failure::of(&failed));
         }
@@ -339,7 +342,8 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Validates a request to remove a group's data. Returns the reply, unless it has joined a removal in progress.
+    /// Validates a request to remove a group's data. Returns `reply` for the caller to continue with, or `None` if a
+    /// removal is in progress already and will resolve `reply`.
     pub(crate) fn request_removal(
         &self,
         group: GroupId,
@@ -354,7 +358,8 @@ impl ReplicaRegistry {
         // Until the tombstone is durable a crash brings the data back, so a repeated request must not report "not
         // found".
         if let Some(waiting) = self.removing.lock().get_mut(&group) {
-            // Checked under the lock: a host sets these flags before it abandons the removals.
+            // Check this under the lock. A host sets these flags and then fails the waiting requests, so a request that
+            // was added afterwards would never resolve.
             if lifecycle.has_failed() || lifecycle.is_closing() {
                 return Err(RequestError::Stopped);
             }
@@ -395,15 +400,16 @@ impl ReplicaRegistry {
         };
         let replica = bootstrap.replica;
         self.failed.lock().remove(&group);
-        // Blocks starts: a bootstrap record is submitted at once, and would overtake the tombstone in this round's
-        // batch.
+        // Block starts of the group until the removal ends. A start submits its bootstrap record at once, so that
+        // record would be written before the tombstone, which waits in this round's batch.
         self.removing.lock().insert(group, Vec::new());
         self.tombstones.lock().insert(group, &bootstrap);
         self.quarantined.lock().remove(&group);
         Some((replica, reply))
     }
 
-    /// The first record of a quarantined replica that no longer uses the log or its storage.
+    /// The bootstrap record of a quarantined replica, if the replica no longer uses the log or its state machine's
+    /// storage.
     fn removable_quarantine(&self, group: GroupId) -> Option<Bootstrap> {
         let quarantined = self.quarantined.lock();
         let Settled { bootstrap, shared, .. } = quarantined.get(&group)?.settled.as_deref()?;

@@ -3,8 +3,8 @@
 //! Invariants: a replica is recorded before its first journal record, and stays recorded until its state machine's
 //! storage is deleted. A change counts only once [`PlacementFile::flush`] has returned.
 //!
-//! Only the ID of a merged group is kept. The ID replaces both the record of the deletion and the tombstones of the
-//! first epoch.
+//! For a group that was merged into another, only its ID is kept. The ID replaces both the record of the group's
+//! deletion and the tombstones of its first epoch.
 
 mod format;
 
@@ -19,7 +19,8 @@ use std::io;
 use std::path::PathBuf;
 
 const FILE: &str = "placement";
-/// The file is replaced once it is this many times as large as its first record, or as [`FIRST_BYTES_MIN`].
+/// The file is rewritten once it has grown to this many times the size of its first record. A smaller first record
+/// counts as [`FIRST_BYTES_MIN`].
 const GROWTH_MAX: u64 = 5;
 const FIRST_BYTES_MIN: u64 = 256 << 10;
 /// The size limit of one group's remains.
@@ -40,21 +41,21 @@ pub struct Managed {
     pub machine: String,
     /// Whether the replica is a witness.
     pub witness: bool,
-    /// The replica of this epoch is being deleted, and must not be restarted.
+    /// If set, the replica is being deleted and must not be restarted. The value is the replica's epoch.
     pub deleting: Option<GroupEpoch>,
 }
 
 /// A group that was deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedGroup {
-    /// The bits of the group's last history.
+    /// The group's last epoch and fingerprint, as the bits of a `History`.
     pub history: u64,
     /// The hosts that may still have a replica.
     pub hosts: BTreeSet<HostId>,
 }
 
 impl DeletedGroup {
-    /// A group that any host may still have.
+    /// Creates the record of a deleted group of which any host may still have a replica.
     pub fn new(history: History) -> Self {
         Self { history: history.0, hosts: [ANY_HOST].into() }
     }
@@ -69,7 +70,7 @@ impl DeletedGroup {
         !self.hosts.contains(&ANY_HOST)
     }
 
-    /// Narrows a record that is not final to these hosts.
+    /// Replaces "any host" by these hosts. Does nothing if the record's host list is final already.
     pub fn finalize(&mut self, hosts: impl IntoIterator<Item = HostId>) {
         if !self.is_final() {
             self.hosts = hosts.into_iter().filter(|host| *host != ANY_HOST).collect();
@@ -91,7 +92,8 @@ impl DeletedGroup {
     }
 }
 
-/// What outlives a deleted group, such as the list of its children. The catalog does not interpret it.
+/// Data that is kept after a group is deleted, such as the list of its children. The `placement` file treats the data
+/// as opaque bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remains {
     /// The progress of the replica that left these remains: the last index handed to its apply worker, and the last
@@ -140,7 +142,7 @@ struct Merged {
     /// The cluster whose catalog has named the merged groups.
     cluster: u128,
     groups: MergedGroups,
-    /// The merged groups that an import has brought back. Their first epoch is still over.
+    /// The merged groups that an import has brought back in a later epoch. Their first epoch still counts as ended.
     revived: BTreeSet<GroupId>,
 }
 
@@ -190,13 +192,14 @@ impl State {
     }
 }
 
-/// What is in the file.
+/// The state of the file on disk, as of the last read or write.
 struct Written {
     /// Zero while there is no file.
     version: u64,
     /// False for a file that was only read: the process that wrote it may have been killed before its sync.
     is_synced: bool,
-    /// Where the next record goes and the file must end, if this process has written the file and no write has failed.
+    /// The byte range that is left for appending records, before the file must be rewritten. `None` if this process has
+    /// not written the file yet, or a write has failed.
     room: Option<std::ops::Range<u64>>,
 }
 
@@ -291,8 +294,8 @@ impl PlacementFile {
         (state.records.replicas.len(), state.records.deleted.len())
     }
 
-    /// Keeps only the IDs of the groups that the catalog of `cluster` knows as `merged`, and drops their records. A
-    /// record stays if a replica is still to be deleted.
+    /// Replaces the deletion records of the groups that the catalog of `cluster` lists as `merged` by just their IDs. A
+    /// group keeps its full record while this host still has a replica of it to delete.
     pub fn keep_only_ids(&self, merged: &MergedGroups, cluster: u128) {
         let mut state = self.state.lock();
         let Records { replicas, deleted, remains, merged: own } = &mut state.records;
@@ -333,7 +336,7 @@ impl PlacementFile {
         self.state.lock().records.deleted.iter().map(|(group, deleted)| (*group, deleted.history())).collect()
     }
 
-    /// The deleted groups that some host may still have.
+    /// The deleted groups of which some host may still have a replica.
     pub fn unfinished_deletions(&self) -> Vec<(GroupId, DeletedGroup)> {
         let state = self.state.lock();
         let unfinished = state.records.deleted.iter().filter(|(_, deleted)| !deleted.hosts.is_empty());
@@ -381,7 +384,7 @@ impl PlacementFile {
         self.flush_through(self.version())
     }
 
-    /// Identifies the changes so far.
+    /// A number that identifies the changes made so far, for `flush_through`.
     pub(crate) fn version(&self) -> u64 {
         self.state.lock().version
     }

@@ -1,7 +1,7 @@
 //! A host's bookkeeping of splits: the child IDs that it has reserved or is creating, and the hook that creates them.
 //!
-//! Nothing here is durable. Reservations only turn a conflict into an early error; the origin check in `host::split`
-//! keeps such a conflict safe.
+//! Nothing here is durable. A reservation only makes a conflict over a child's ID fail early. Without a reservation,
+//! the origin check in `host::split` still keeps such a conflict safe.
 
 use crate::group::GroupShared;
 use crate::group::admin::Reply;
@@ -41,8 +41,8 @@ struct Reservation {
 
 /// Applies committed splits. Implemented by the layer that can start replicas.
 pub(crate) trait SplitRunner: Send + Sync {
-    /// Takes the parent's state machine, and returns it with `MachineJob::Alone`. The parent is closed by then unless
-    /// the split was applied.
+    /// Applies the split with exclusive use of the parent's state machine, and then releases the state machine by
+    /// reporting `MachineJob::Alone`. If the split could not be applied, the parent is closed before that release.
     fn run(self: Arc<Self>, task: SplitTask);
 
     /// Deletes the storage of the children that a replica has split off and not started, then requests the write of the
@@ -66,7 +66,8 @@ impl Splits {
         self.reserved.lock().get(&child).is_some_and(|held| now < held.until) || self.is_seeding(child)
     }
 
-    /// Reserves `child` for `parent`. Returns false if another parent has it. A full table reserves nothing.
+    /// Reserves the ID `child` for a split of `parent`. Returns false if another parent has reserved the ID. If the
+    /// table is full, returns true without reserving.
     pub fn reserve(&self, parent: GroupId, child: GroupId, now: Time, until: Time) -> bool {
         let mut reserved = self.reserved.lock();
         reserved.retain(|_, held| now < held.until);
@@ -105,8 +106,8 @@ impl HostShared {
             || self.factories.is_merged(group)
     }
 
-    /// Whether a local replica is likely to create this group by a split, so that an invitation would only cost a
-    /// snapshot transfer.
+    /// Whether a local replica is likely to create this group soon by a split. Joining the group by invitation instead
+    /// would cause a needless snapshot transfer.
     pub fn expects_child(&self, group: GroupId) -> bool {
         let (now, held) = (self.clock.now(), self.splits.reserved.lock().get(&group).copied());
         let recent = held.filter(|held| now < held.until.min(held.since.plus_nanos(EXPECTED_NANOS)));
@@ -120,7 +121,8 @@ impl HostShared {
     /// A pending split of `parent` itself does not count: it may have been refused already, and the parent's leader
     /// admits no other split until it has ended.
     pub fn has_used(&self, parent: GroupId, group: GroupId) -> bool {
-        // Checked in the order of a child's transitions, so that no child is missed.
+        // Check the states in the order in which a child passes through them, so that a child that changes state
+        // meanwhile is not missed.
         let is_seeded_by_other = self.splits.seeding.lock().iter().any(|task| task.0 != parent && task.1 == group);
         is_seeded_by_other
             || !matches!(self.registry.find(group), (None, None))
@@ -166,7 +168,7 @@ pub enum SplitOutcome {
     Accepted,
     /// The state machine refused.
     Refused(SplitRefusal),
-    /// The state machine's storage was already past the split. Says whether the split was accepted, if the host's
-    /// replicas show it.
+    /// The state machine's storage already reflected the split. The value says whether the split was accepted, or is
+    /// `None` if that cannot be inferred from the host's replicas.
     Stored(Option<bool>),
 }

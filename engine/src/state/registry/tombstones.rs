@@ -1,5 +1,5 @@
-//! The replica IDs of removed groups, which must never be reused. Only the IDs of merged groups are ever dropped, so
-//! the IDs are kept compactly.
+//! The IDs of the replicas that were removed from this host, which must never be reused. They are stored compactly,
+//! because they accumulate: only the entries of merged groups are ever dropped.
 
 use ahash::AHashMap;
 use longboat_logdb::{Bootstrap, GroupState};

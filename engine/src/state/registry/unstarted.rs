@@ -1,8 +1,8 @@
 //! The groups that may have storage on this host, but no replica.
 //!
-//! A split in place creates its child's storage before the child's first record. A parent that stops in between
-//! finishes the split when it restarts. If the parent is removed instead, nothing else would delete that storage, and
-//! no group could take its keys.
+//! A split in place creates its child's storage before the child's first journal record is written. A parent that stops
+//! in between finishes the split when it restarts. If the parent is removed instead, the child's storage must be
+//! deleted explicitly, or it would keep every other group from using its keys.
 //!
 //! Invariant: such a child is listed here, also after a restart, since its `placement` record precedes the split.
 
@@ -31,7 +31,7 @@ impl HostShared {
         self.unstarted().insert(child, machine.to_owned());
     }
 
-    /// Notes that a child has a replica, or no storage.
+    /// Removes a child from the list, because it now has a replica or its storage has been deleted.
     pub(crate) fn forget_unstarted(&self, child: GroupId) {
         self.unstarted().remove(&child);
     }

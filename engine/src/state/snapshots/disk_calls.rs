@@ -25,8 +25,8 @@ impl DiskCalls {
         Watch { numbers: Arc::clone(&self.0), root: root.map(Arc::from) }.intercept(disk)
     }
 
-    /// The number of the oldest call in the snapshot directory that has not returned. Exports go elsewhere, and say
-    /// nothing about this host.
+    /// The number of the oldest call in the snapshot directory that has not returned. Exports are ignored: they write
+    /// to other directories, whose stalls say nothing about this host's health.
     pub(crate) fn oldest(&self) -> Option<u64> {
         self.0.lock().open.iter().find(|(_, path)| path.is_none()).map(|(number, _)| *number)
     }

@@ -1,11 +1,12 @@
 //! Limits a host's concurrent saves, each of which holds a file open and may pause its group.
 //!
-//! Among automatic saves, the group whose snapshot frees the most log goes next. User requests count towards that
-//! limit, but wait only for each other, in arrival order. Their limit counts replicas, so that repeated requests to a
-//! slow replica cannot use up the limit.
+//! Among the waiting automatic saves, the group whose snapshot frees the most log goes next. User requests count
+//! towards the limit for automatic saves, but wait only for other user requests, in arrival order. The limit for user
+//! requests counts replicas instead of requests, so that repeated requests to one slow replica cannot use it up.
 //!
-//! Exports have permits of their own, and a frozen volume keeps them even after an abort. So a replica's exports are
-//! counted per directory, and an aborted export delays only the exports to its directory, up to an overall limit.
+//! Exports have permits of their own. An export that hangs on an unresponsive volume keeps its permit even after it is
+//! aborted. So a replica's exports are counted per directory, and an aborted export delays only other exports to the
+//! same directory, up to an overall limit.
 //!
 //! Invariant: a permit is held until its request ends in any way or its state machine stalls.
 
@@ -27,7 +28,7 @@ use std::sync::{Arc, Weak};
 const REQUESTED_MAX: usize = 32;
 /// The most exports of one replica to one directory. Each may keep a thread and a file until its volume responds.
 const REPLICA_EXPORTS_MAX: usize = 4;
-/// The most exports of a host, in multiples of what one directory can hold.
+/// The most concurrent exports of a host, as a multiple of the most concurrent exports to one directory.
 const FULL_DIRECTORIES_MAX: usize = 2;
 
 #[derive(Debug, Default)]
@@ -144,7 +145,8 @@ impl SavePermits {
             state.queue.push_back((who, Arc::downgrade(shared), request));
             return None;
         }
-        // An aborted request gives up its position.
+        // The replica already has a queued request. If that request was aborted, the new request replaces it in the
+        // queue.
         let aborted = state.queue.iter_mut().find(|(key, _, queued)| *key == who && queued.is_aborted());
         let (refused, error) = match aborted {
             Some((.., queued)) => (std::mem::replace(queued, request), RequestError::SnapshotAborted),
@@ -170,7 +172,7 @@ impl SavePermits {
         Some(SavePermit::new(self, Some(number)))
     }
 
-    /// Removes from the queue the requests that get a permit, including any aborted requests among them.
+    /// Removes from the queue the requests that get a permit now, and any aborted requests that it passes.
     fn dequeue(self: &Arc<Self>, state: &mut State) -> Vec<(Weak<GroupShared>, SnapshotRequest)> {
         let (mut dequeued, mut passed) = (Vec::new(), Vec::new());
         while let Some((who, shared, mut request)) = state.queue.pop_front() {
@@ -182,7 +184,8 @@ impl SavePermits {
                     if state.competitors(None).len() >= self.max.max(REQUESTED_MAX) {
                         break;
                     }
-                    // The request waits only for its own directory.
+                    // This request is blocked only by exports to its own directory, so later requests may still get
+                    // permits.
                     continue;
                 }
             }

@@ -1,7 +1,8 @@
 //! Lets a host's exclusive state machines write their snapshots and exports one at a time.
 //!
 //! An exclusive state machine applies nothing while it is saved. Concurrent saves share the rate limit and the CPU, so
-//! each group would pause until all saves were written. A request waits here instead, while its group applies.
+//! each group would pause until all saves were written. So a request waits here for its turn instead, and its group
+//! keeps applying entries meanwhile.
 //!
 //! Invariant: a turn ends once its state is written, its request has ended in any way, or its save has written nothing
 //! for `snapshot_stall`.
@@ -57,7 +58,8 @@ impl SaveTurns {
         if request.turn.is_some() {
             return Some(request);
         }
-        // One automatic save covers all the saves that become due while it waits.
+        // Queue at most one automatic save per replica, since that save also serves the saves that become due while it
+        // waits.
         let automatic = state.queue.iter_mut().find(|(of, queued)| of.ptr_eq(&replica) && !queued.is_from_client());
         match automatic {
             Some((_, queued)) if !request.is_from_client() && !queued.is_aborted() => {
@@ -107,7 +109,8 @@ impl SaveTurns {
         }
         let next = state.queue.iter().position(|(_, request)| request.is_urgent).unwrap_or(0);
         let (replica, mut request) = state.queue.remove(next);
-        // Repeated requests to one replica must not keep the other replicas waiting.
+        // Move this replica's other requests to the back, so that its repeated requests do not keep other replicas
+        // waiting.
         state.queue.sort_by_key(|(of, _)| of.ptr_eq(&replica));
         request.turn = Some(self.grant(&mut state));
         drop(state);

@@ -49,7 +49,8 @@ impl SendPermits {
     }
 }
 
-/// Released once: when the transfer ends, or earlier if the streamed state machine stalls.
+/// A permit to send one snapshot. It is released once: when the transfer ends, or earlier if the streamed state machine
+/// stalls.
 pub(crate) struct SendPermit {
     permits: Arc<SendPermits>,
     left: AtomicBool,

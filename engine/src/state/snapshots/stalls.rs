@@ -31,7 +31,8 @@ pub(crate) enum HeldPermit {
 struct Seen {
     /// The call's progress mark in user code, and when that mark was first seen.
     at: Option<(u64, Time)>,
-    /// Set once a stall is reported. The value says whether the stall is isolated.
+    /// Set once a stall is reported. The value says whether a spare thread has taken over the stalled thread's other
+    /// work.
     told: Option<bool>,
     /// The job has ended, and emits no more events.
     ended: bool,

@@ -1,11 +1,11 @@
-//! Excludes a store that has missed a rebuild of the catalog. The new catalog may know nothing of its groups, so the
-//! cluster may have given their keys or their IDs to others.
+//! Excludes a store that has missed a rebuild of the catalog. The new catalog may know nothing of the store's groups,
+//! so the cluster may have given those groups' keys or IDs to other groups.
 //!
 //! Invariants:
-//! - Such a store neither takes the new catalog's record nor reports to it. From the moment that it hears of that
-//!   catalog, it serves nothing and exchanges only statements.
-//! - An operator can let it rejoin, for one start and one catalog. On disk it stays excluded until that catalog has the
-//!   store's groups.
+//! - Such a store neither adopts the new catalog's cluster record nor reports to that catalog. From the moment that it
+//!   hears of that catalog, it serves nothing and exchanges only timeline statements.
+//! - An operator can permit the store to rejoin. The permission is valid for one start of the host and one catalog. On
+//!   disk the store stays excluded until that catalog has recorded the store's groups.
 
 use super::record::EXCLUDED;
 use crate::state::HostShared;
@@ -63,7 +63,8 @@ impl Catalogs {
         self.established.is_some_and(|own| own.is_replaced_by(theirs)) && !self.proposed.contains(&theirs)
     }
 
-    /// No permission covers a rival of the same generation, since the store would never take its record.
+    /// Whether an operator has permitted the store to adopt `theirs`. The permission does not apply to a catalog of the
+    /// same generation as the store's own, since the store would never adopt that catalog's record.
     fn may_rejoin(&self, theirs: CatalogId) -> bool {
         self.standing == Standing::Rejoining(theirs)
             && self.established.is_none_or(|own| own.generation < theirs.generation)
@@ -113,8 +114,8 @@ impl Exclusion {
         matches!(self.catalogs.lock().standing, Standing::Rejoining(_))
     }
 
-    /// Ends the exclusion, if `catalog` is the catalog that the store rejoins. The catalog must have all of the store's
-    /// groups. Blocks.
+    /// Ends the exclusion, if `catalog` is the catalog that the store rejoins. The catalog must have recorded all of
+    /// the store's groups. Blocks.
     ///
     /// # Errors
     /// If the file cannot be removed. The next start is then excluded.

@@ -26,21 +26,22 @@ pub struct Timeline {
     /// Whether the store has missed a rebuild of the catalog on this timeline.
     pub exclusion: Exclusion,
     pub(crate) file: PeerFile,
-    /// The files, as they were when the store was opened.
+    /// The contents of the `timeline` and `replaced` files, as they were when the store was opened.
     pub(crate) record: Option<Record>,
     pub(crate) successor: Option<(HostId, Statement)>,
     decided_at: AtomicU64,
     /// Held while the date of the last restore or recovery is written.
     deciding: Mutex<()>,
     belonging: Mutex<Belonging>,
-    /// The cluster of the store's established record.
+    /// The ID of the cluster that the store durably belongs to, once that cluster is established.
     established: OnceLock<u128>,
     routes: RwLock<Routes>,
     /// Set if the host and all known peers are on timeline zero, so that handling a frame needs no lock.
     is_plain: AtomicBool,
     /// An earlier release has restored the store offline, and has not finished the restore.
     is_held_back: AtomicBool,
-    /// The hosts that frames were dropped for, since the poller last looked.
+    /// The hosts for which the gate has dropped outgoing frames since the poller last checked. The poller asks them for
+    /// their timelines.
     wanted: Mutex<BTreeSet<HostId>>,
     status: Mutex<TimelineStatus>,
 }
@@ -48,7 +49,7 @@ pub struct Timeline {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Belonging {
     None,
-    /// The host writes the record of a timeline that it has met.
+    /// The host is writing the record with which it joins a peer's timeline.
     Adopting,
     Cluster(u128),
 }
@@ -102,8 +103,8 @@ impl Timeline {
         self.is_held_back.load(SeqCst)
     }
 
-    /// Notes that the host belongs to a cluster, so that it stays on its timeline. Returns false if it is just leaving
-    /// the timeline on which it has heard of that cluster.
+    /// Notes that the host belongs to `cluster`, so that it will not join another timeline. Returns false if the host
+    /// is already joining another timeline than the one on which it has heard of that cluster.
     pub fn bind(&self, cluster: u128) -> bool {
         let mut belonging = self.belonging.lock();
         if *belonging == Belonging::None {
@@ -132,8 +133,8 @@ impl Timeline {
 
     /// The date of the cluster's last restore or recovery, in nanoseconds since 1970. Zero if none is known.
     ///
-    /// A restore and a recovery undo each other, and a store that has missed either has no other way to tell which came
-    /// last.
+    /// A restore and a recovery can undo each other. A store that has missed one of them can tell which came last only
+    /// by comparing these dates.
     pub fn decided_at(&self) -> u64 {
         self.decided_at.load(SeqCst)
     }

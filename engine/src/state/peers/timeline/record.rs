@@ -19,7 +19,7 @@ pub(crate) const TIMELINE: StoredFile<Record> = StoredFile {
     remedy: "move the data directory away and keep it, and start the host empty",
     contents: PhantomData,
 };
-/// The host that has shown this store's timeline to be replaced, and what it said.
+/// The peer that has revealed that this store's timeline was replaced, and that peer's statement.
 pub(crate) const REPLACED: StoredFile<(HostId, Statement)> = StoredFile {
     name: "replaced",
     magic: *b"LBREPLA1",
@@ -60,11 +60,11 @@ impl RestorePlan {
     }
 }
 
-/// The place of a store in a restored cluster.
+/// A store's record of the offline restore that it belongs to, and of the timeline that it has joined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) plan: RestorePlan,
-    /// Tells this restore of the host from any other.
+    /// Distinguishes this restore of the host from any other restore of the same host.
     pub(crate) nonce: u64,
     pub(crate) stage: Stage,
     /// The nonce with which each of the plan's hosts first joined the timeline, as far as is known.
@@ -75,8 +75,8 @@ pub(crate) struct Record {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Stage {
-    /// No replica has run since the restore. The fields are the host's promise and acceptance in the choice of a
-    /// timeline, which only releases up to 0.1.4 make.
+    /// No replica has run since the restore. The fields are the ballot that the host has promised and the proposal that
+    /// it has accepted, in the protocol that chooses a timeline ID. Only releases up to 0.1.4 run that protocol.
     Agreeing(Ballot, Option<(Ballot, TimelineId)>),
     Settled(TimelineId),
 }
@@ -132,14 +132,14 @@ pub(crate) struct Notice {
     pub(crate) catalog: Option<CatalogId>,
 }
 
-/// What recoveries have declared lost of a host.
+/// Whether recoveries have declared a host's current store lost, or another of its stores, or none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Ban {
     None,
     /// A different store with the host's ID was declared lost.
     Host,
-    /// The store with which the host last connected was declared lost. A frame may outlast that store, so the receiver
-    /// compares the store ID with its own.
+    /// The store with which the host last connected was declared lost. The host may have a new store by the time that
+    /// the notice arrives, so the receiver compares this store ID with its own.
     Store(StoreId),
 }
 

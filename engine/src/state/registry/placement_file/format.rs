@@ -1,8 +1,9 @@
 //! The encodings of the `placement` file. See `docs/internals/log-format.md`.
 //!
-//! Versions 1 and 2 are only read. Version 3 is a sequence of records: all groups, and then the changed groups
-//! of each flush. A record starts at a block boundary and only after the previous record is durable, so only the last
-//! can be torn. Version 4 differs only in that its first record also has the merged groups.
+//! Versions 1 and 2 are only read. Version 3 is a sequence of records: the first record lists all groups, and each
+//! later record lists the groups that one flush has changed. A record starts at a block boundary, and is written only
+//! after the previous record is durable, so only the last record can be torn. Version 4 differs only in that its first
+//! record also lists the merged groups.
 
 use super::{DeletedGroup, Managed, Merged, Records, Remains};
 use longboat_raft::{GroupId, crc};
@@ -38,7 +39,7 @@ fn decode_whole(bytes: &[u8]) -> Option<Records> {
     rest.is_empty().then_some(Records { remains, ..records })
 }
 
-/// Encodes a record with everything.
+/// Encodes the file's first record, which lists all groups.
 pub(super) fn encode_first_record(records: &Records) -> io::Result<Vec<u8>> {
     let groups = BTreeSet::from_iter(records.replicas.keys().chain(records.deleted.keys()).copied());
     encode_rows(records, groups, Some(&records.merged).filter(|merged| !merged.groups.is_empty()))
@@ -76,7 +77,8 @@ pub(super) fn decode(mut bytes: &[u8]) -> Option<Records> {
     if !bytes.starts_with(&MAGIC_3) && !bytes.starts_with(&MAGIC_4) {
         return decode_whole(bytes);
     }
-    // The first record was complete before the file got its name.
+    // The first record cannot be torn, because it was synced before the file was renamed into place. Without it, the
+    // file is corrupt.
     let mut records = None;
     while let Some((rows, merged, length)) = decode_record(bytes) {
         let Records { replicas, deleted: deletions, remains: all_remains, .. } =
