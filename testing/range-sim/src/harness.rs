@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// The load falls by half in this time.
+/// Once an episode has lasted this long, the pauses between requests double, which halves the request rate.
 const SLOWDOWN_NANOS: u64 = 2_000 * MILLI;
 
 /// How often each kind of event took place.
@@ -19,7 +19,7 @@ pub type Counts = BTreeMap<&'static str, u64>;
 pub struct Harness<H> {
     /// The simulator.
     pub sim: Context,
-    /// When the last episode or disturbance has begun.
+    /// The simulated time at which the latest episode or disturbance began, in nanoseconds.
     pub busy_since: Cell<u64>,
     /// The events so far.
     pub counts: Rc<RefCell<Counts>>,
@@ -53,7 +53,8 @@ impl<H> Caller<H> {
 }
 
 impl<H: Handle> Harness<H> {
-    /// The operators split ranges at `keys`. `open` returns a handle.
+    /// Creates a harness whose operators split ranges at `keys`. `open` creates a key space handle on a host or front
+    /// end.
     pub fn new(sim: Context, keys: Vec<String>, open: impl Fn(&Home) -> H + 'static) -> Self {
         let open = Box::new(open);
         Self { sim, busy_since: Cell::new(0), counts: Rc::default(), keys, open, hosts: RefCell::default() }
@@ -64,7 +65,8 @@ impl<H: Handle> Harness<H> {
         self.sim.now().0
     }
 
-    /// The pause between two requests. It grows while an episode lasts, since long episodes mostly wait.
+    /// Pauses between two requests. The pause grows as an episode goes on, since long episodes spend most of their time
+    /// waiting.
     pub async fn rest(&self, mean_nanos: u64) {
         let since = self.busy_since.get();
         let elapsed = self.now().saturating_sub(since);
@@ -88,7 +90,7 @@ impl<H: Handle> Harness<H> {
         *self.counts.borrow_mut().entry(event).or_default() += times;
     }
 
-    /// Draws a running host. Its handle keeps its routes for as long as the host runs.
+    /// Picks a random running host. The host's handle is reused until the host restarts, so it keeps its cached routes.
     pub fn any_host(&self) -> Option<Host<H>> {
         let running = self.sim.any_host()?;
         let id = running.shared.config.host;
@@ -109,7 +111,7 @@ impl<H: Handle> Harness<H> {
         self.any_host().map(|Host { running, handle }| Caller { host: Some(running), handle })
     }
 
-    /// Returns `None` if the caller's host stops first.
+    /// Awaits `call`. Returns `None` if the caller runs on a host and that host stops before the call ends.
     pub async fn at<T>(&self, caller: &Caller<H>, call: impl Future<Output = T>) -> Option<T> {
         match &caller.host {
             Some(host) => self.sim.on(&host.shared, call).await,
@@ -128,7 +130,7 @@ impl<H: Handle> Harness<H> {
         outcome.inspect_err(|error| self.sim.awaits(format!("{what} at {} gave {error:?}", caller.name()))).ok()
     }
 
-    /// Returns `None` if the host stops first.
+    /// Awaits `call`. Returns `None` if `host` stops before the call ends.
     pub async fn on<T>(&self, host: &Host<H>, call: impl Future<Output = T>) -> Option<T> {
         self.sim.on(&host.running.shared, call).await
     }

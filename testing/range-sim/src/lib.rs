@@ -1,7 +1,8 @@
 //! Runs a key space of the range store in the simulator's mixed workload. See `docs/internals/simulation.md`.
 //!
-//! This crate has the hosts, the callers and the operators. A test brings its machine, its clients and its checks. The
-//! simulator polls the tasks, injects the faults and draws most features. A task reports a violation by a panic.
+//! This crate has the hosts, the callers and the operators. Each test supplies its own state machine, clients and
+//! checks. The simulator polls the tasks, injects the faults and draws most features. A task reports a violation by a
+//! panic.
 
 #![forbid(unsafe_code)]
 

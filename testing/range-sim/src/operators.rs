@@ -30,7 +30,7 @@ impl<H: Handle> Harness<H> {
     /// Tries to split or merge.
     pub async fn change_boundary(&self) {
         let ranges = self.sim.live_groups().len() as u32;
-        // This keeps about five ranges.
+        // The more ranges exist, the likelier a merge is, which keeps the number of ranges near five.
         if self.chance(125 * (ranges.clamp(1, 8) - 1)) {
             self.merge().await
         } else {

@@ -8,13 +8,14 @@ use longboat_sim::workload::mixed::Feature;
 use longboat_sim::workload::splits::{Backup, RunningHost};
 use std::path::PathBuf;
 
-/// The attempts of a backup in one directory.
+/// The most attempts to complete a backup in one directory.
 const ATTEMPTS_MAX: usize = 3;
 
 impl<H: Handle> Harness<H> {
     /// Creates the key space, and tries two splits.
     pub async fn create(&self) {
-        // A recovery loses hosts from the third on.
+        // A recovery episode destroys hosts with IDs of 3 and up, so runs with recoveries shift the first range's hosts
+        // up by one.
         let first = 1 + u64::from(self.sim.has(Feature::Recovery));
         let hosts = Vec::from_iter((first..first + VOTERS).map(HostId));
         self.insist("the creation", async |host| host.handle.create(hosts.clone()).await).await;
@@ -23,8 +24,8 @@ impl<H: Handle> Harness<H> {
         }
     }
 
-    /// A host misses splits, merges and compactions. An outage of another host then makes the first host part of the
-    /// only majority, until `meanwhile` has ended.
+    /// Keeps one host away while ranges split, merge and compact their logs. Then takes another host down until
+    /// `meanwhile` has ended, so that no majority can form without the lagging host.
     pub async fn lag(&self, meanwhile: impl Future<Output = ()>) -> Option<()> {
         let mut hosts = self.sim.voter_hosts(self.sim.any_group());
         let victim = self.sim.pick(&hosts)?;
@@ -57,8 +58,9 @@ impl<H: Handle> Harness<H> {
         Some((complete?, began))
     }
 
-    /// Gives every key a range again. Creates the key space anew if all its ranges were lost, and the catalog too. The
-    /// groups that `lost` then returns may get a second history.
+    /// Creates ranges for the keys that no range owns. If all ranges and the catalog were lost, creates the key space
+    /// anew. The IDs of the groups that `lost` returns may then be reused, so those groups are exempted from the Raft
+    /// checks.
     pub async fn fill_gaps(&self, lost: impl Fn() -> Vec<GroupId>) {
         let fill = async |host: &Host<H>| {
             let hosts = Vec::from_iter(self.sim.draw_hosts(VOTERS));
@@ -90,7 +92,8 @@ async fn check_at_rest(host: &RunningHost) -> Result<(), String> {
         return Err(format!("{range:?}"));
     }
     let health = cluster.health(TIMEOUT).await.map_err(|error| error.to_string())?;
-    // A controller that balances has yet to spread a crowded group, which then could not quiesce.
+    // If balancing is on, the controller will still move a group that has too many replicas in one zone, and that move
+    // would keep the group from quiescing. So wait for the move.
     let balances = cluster.catalog(TIMEOUT).await.map_err(|error| error.to_string())?.summary.policy.balance;
     let is_open = |it: &&Finding| it.severity == Severity::Error || (balances && it.kind == FindingKind::ZoneCrowded);
     if let Some(finding) = health.findings.iter().find(is_open) {

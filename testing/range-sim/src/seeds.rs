@@ -6,7 +6,7 @@ use longboat_sim::{Report, Trace, World};
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// Gives the hosts of a seed's world their store, starts the tasks, and returns their counts.
+/// Installs a range store on the hosts of a seed's world, starts the test's tasks, and returns their event counts.
 pub type Start = fn(&mut World, u64) -> Rc<RefCell<Counts>>;
 
 /// Runs one seed.
@@ -20,8 +20,8 @@ pub fn run_seed(seed: u64, start: Start) -> (Report, Counts) {
     (report::live(seed, world), counts.take())
 }
 
-/// Runs the seeds that the environment names, also after a failure. By default these are the first `ordinary` seeds, in
-/// which each of `events` must take place.
+/// Runs the seeds that the environment variables select, and continues past a failing seed. The default is the first
+/// `ordinary` seeds, and each of `events` must then occur in at least one of them.
 pub fn run_seeds(ordinary: u64, events: &[&str], start: Start) {
     let first = variable("LONGBOAT_SEED");
     let count = variable("LONGBOAT_SEEDS").unwrap_or(if first.is_some() { 1 } else { ordinary });

@@ -9,7 +9,7 @@ use longboat_sim::workload::splits::Context;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-/// The lowest limit of a range's size and of its log.
+/// The byte limit for a range's size and for its log, set to the lowest value allowed.
 pub const LIMIT_BYTES: u64 = 1 << 10;
 
 /// Draws settings for `store` under which small ranges split, merge and compact their logs.

@@ -83,7 +83,7 @@ impl FaultPlan {
     /// Stops injecting faults.
     pub(crate) fn end(&mut self) {
         self.next = NEVER;
-        // Stopped hosts restart soon.
+        // No more long outages: from now on, a stopped host restarts soon.
         self.is_long = false;
         // A host whose store failed must still be restarted, and a slow disk must still recover.
         self.deferred.retain(|(_, what)| matches!(what, Deferred::Stop { .. } | Deferred::RestoreDiskSpeed { .. }));
@@ -251,7 +251,7 @@ impl World {
                 draw_any_faults(&mut self.plan.rng, host, &self.around.swarm)
                     .into_iter()
                     .for_each(|f| self.inject(f, nanos));
-                // Each fault has already been counted.
+                // `inject` has already counted each fault, so do not count one here.
                 false
             }
             FaultKind::Wipe => self.causes_loss(|w| w.wipe(host)),
@@ -259,7 +259,7 @@ impl World {
                 if let Some(at) = self.copy_directory(host, now) {
                     self.plan.deferred.push((at, Deferred::PutBack { host }));
                 }
-                // Counted when the copy replaces the directory.
+                // This fault is counted later, when the copy replaces the directory.
                 false
             }
             FaultKind::Corruption => {
@@ -398,8 +398,8 @@ impl World {
         self.hosts[host.0 as usize - 1].fail(op);
     }
 
-    /// Arms a permanent read error. It is always on the same host, so that peers still have the data. Returns whether
-    /// the process was also killed, since much of its data is read only at startup.
+    /// Arms a permanent read error. The error is always on the same host, so that peers still have the data. The
+    /// process is sometimes killed too, since it reads much of its data only at startup. Returns whether it was killed.
     fn lose_read(&mut self) -> bool {
         let host = self.around.swarm.worn_host();
         let skip = self.plan.rng.magnitude(1, READS_MAX) - 1;

@@ -1,4 +1,5 @@
-//! The simulated state machines, each in the three kinds: an append-only list, and a shard that can split.
+//! The simulated state machines: an append-only list, and a shard that can split. Each exists as an exclusive, a
+//! concurrent and an on-disk state machine.
 
 pub mod concurrent;
 pub mod in_memory;

@@ -198,7 +198,8 @@ fn has_enough_coverage(arguments: &Arguments, totals: &Totals) -> bool {
     if is_large && !is_dense {
         eprintln!("too little activity: {operations} operations and {faults} faults per simulated minute");
     }
-    // These floors are calibrated for the default seeds with the full workload; a ledger lacks some of the counts.
+    // These minimum activity counts are calibrated for the default seeds with the full workload. A run that resumes
+    // from a `--ledger` file lacks some of the counts.
     let is_default_run = arguments.seeds == campaign::DEFAULT_SEEDS
         && arguments.seed.is_none()
         && arguments.plant.is_none()
@@ -259,7 +260,8 @@ fn check_models(
         }
         return ExitCode::SUCCESS;
     }
-    // No planted bug is in an abstract model.
+    // The abstract models do not run production code, so planted bugs cannot affect them. Skip them by default
+    // with --plant.
     let is_selected = |name: &str| config.map_or(plant.is_none(), |config| config == name);
     let configs = config.map_or_else(model::all, |name| Vec::from_iter(model::named(name)));
     let splits = Vec::from_iter(split::all().into_iter().filter(|config| is_selected(config.name)));
@@ -339,7 +341,7 @@ fn check_protocol<R: Copy + std::fmt::Debug>(
     is_sensitive
 }
 
-/// Runs the seeds, in parts if a ledger is kept.
+/// Runs the seeds. With `--ledger`, runs them in blocks and appends each block's results to that file.
 fn run_all(arguments: &Arguments) -> Result<Totals, String> {
     if arguments.trace {
         longboat_sim::runner::timeline::show_engine(arguments.group.map(GroupId));

@@ -38,7 +38,7 @@ const LIMITED_NANOS: u64 = 3 * SECOND;
 const SILENT_NANOS: u64 = SECOND;
 /// The connection window. It is smaller than many frames, so that they arrive in pieces.
 const WINDOW_BYTES: usize = 4 << 10;
-/// The share of the host's space reserve that is free on a nearly full disk: too little for snapshots.
+/// The free space on a nearly full disk, as a percentage of the host's space reserve. It is too little for snapshots.
 const LITTLE_PERCENT: u64 = 20;
 
 /// The fault to inject.
@@ -122,7 +122,8 @@ pub fn strike(fault: Fault, place: Place) {
 fn run_seed(seed: u64, fault: Fault, place: Place) {
     let mut world = world(seed, fault, place);
     if fault == Fault::PutBack {
-        // Let every host advance past its copy, and its peers record that.
+        // Copy each host's directory, then run on until the hosts have advanced past their copies and their peers have
+        // recorded that progress.
         for host in (1..=3).map(HostId) {
             let now = world.now();
             assert!(world.copy_directory(host, now).is_some(), "it runs");

@@ -2,8 +2,8 @@
 //!
 //! A *state* consists of all replicas (core, disk, batches in flight), the network, the remaining fault and request
 //! budgets, and the checkers' history. Every enabled *action* leads to another state, and equal states are visited
-//! once. [`explore()`] spends half of its states covering all short histories, and the rest on random walks that reach
-//! long ones.
+//! once. [`explore()`] spends half of its state budget on trying every short sequence of actions, and the rest on
+//! random walks that reach long sequences.
 //!
 //! [`longboat_raft::Core`] is real, with all its inputs and outputs: ordered batches, held and early messages,
 //! committed entries and `applied`, snapshots and log reads. Time, the disk (atomic, ordered batches) and the network

@@ -27,7 +27,8 @@ const IN_WORLDS: &[&str] = &[
     "relief-only-counted",
 ];
 
-/// The planted bugs that only the mixed workload detects, each with the number of its seeds that a search skips.
+/// The planted bugs that only the mixed workload detects, each with the number of initial seeds to skip when searching
+/// for it.
 const IN_MIXED_WORLDS: &[(&str, u64)] = &[("seat-not-checked", 0), ("second-read-index-skipped", 31)];
 
 /// The seed from which random runs search for a planted bug.

@@ -221,7 +221,7 @@ pub struct Swarm {
     /// The maximum duration of a background job's step, in nanoseconds.
     pub job_step_nanos: u64,
     /// The longest time for which a worker's thread is not scheduled after a round, in nanoseconds. Its inputs pile up
-    /// meanwhile, and meet in its next round.
+    /// meanwhile, and are all handled together in its next round.
     pub deschedule_nanos: u64,
     /// The clock drift of each drifting host, in parts per million.
     pub drift_ppm: BTreeMap<HostId, i64>,
@@ -231,7 +231,7 @@ pub struct Swarm {
     pub varies: bool,
     /// The time that applying one entry takes, for in-memory state machines that are slow.
     pub(crate) apply_nanos: BTreeMap<GroupId, u64>,
-    /// Replaces the small limits that provoke rare states: see [`Self::production`].
+    /// Uses the production limits instead of the small ones that provoke rare states: see [`Self::production`].
     is_production: bool,
 }
 
@@ -407,7 +407,8 @@ impl Swarm {
         self.faults.retain(|kind| !matches!(kind, FaultKind::ClockForward | FaultKind::ClockBack));
     }
 
-    /// A recovery blocks on its snapshots, so simulated time cannot pass while the disk writes them.
+    /// Removes disk latency and stalls. A recovery from a lost quorum blocks the only thread while it writes snapshots,
+    /// so simulated time cannot pass and a delayed write would never complete.
     pub(crate) fn make_disks_prompt(&mut self) {
         (self.disk.latency_nanos, self.disk.jitter_nanos) = (0, 0);
         self.faults.retain(|kind| !matches!(kind, FaultKind::Stall | FaultKind::StallLeader));
@@ -514,7 +515,8 @@ impl Swarm {
             apply_stall_nanos: 1_000_000_000,
             snapshot_stall_nanos: 5_000_000_000,
             opens_max: 1,
-            // The mixed workload takes default snapshots after a few dozen entries.
+            // With this small limit, the mixed workload triggers the default automatic snapshots after a few dozen
+            // entries.
             unsaved_log_bytes_max: match &self.splits {
                 Some(plan) if plan.features.has(crate::workload::mixed::Feature::Snapshots) => 256 << 10,
                 _ => u64::MAX,
@@ -546,7 +548,7 @@ impl Swarm {
         if !self.varies || starts.is_multiple_of(2) {
             return config;
         }
-        // Segments written with the other size remain on disk.
+        // Segments that earlier starts wrote with the other size remain on disk, so the journal mixes both sizes.
         let halves = self.segment_bytes >= 16 * 4096;
         SharedLogConfig {
             segment_bytes: if halves { self.segment_bytes / 8192 * 4096 } else { self.segment_bytes },
@@ -616,7 +618,7 @@ impl Swarm {
 
     /// The disk space that client writes must leave free, in bytes.
     pub fn disk_reserve_bytes(&self) -> u64 {
-        // The simulated rows are one file, which exists twice while it is rewritten.
+        // The simulated key-value store is a single file, which needs twice its space while it is rewritten.
         (8 << 20) + 4 * self.segment_bytes
     }
 

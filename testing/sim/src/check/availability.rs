@@ -11,8 +11,9 @@ pub(crate) fn healthy_voters(members: &[HostId], witness: Option<HostId>, faults
     let is_healthy = |host: HostId| faults.iter().all(|fault| fault.host() != Some(host));
     let reaches = |from: HostId, to: HostId| !faults.iter().any(|fault| fault.impairs(from, to));
     let are_connected = |one, other| reaches(one, other) && reaches(other, one);
-    // A voter that reaches only the witness may leave entries there. The witness then refuses its vote to the others,
-    // and cannot lead itself. That is no outage if this voter can lead.
+    // A voter that is cut off from all but the witness may replicate entries to the witness alone. The witness's log is
+    // then ahead, so it refuses to vote for the others, and it cannot lead itself. The group is still available if the
+    // cut-off voter can lead.
     let may_block = |witness: HostId, majority: &[HostId]| {
         members.iter().filter(|voter| !majority.contains(voter)).any(|voter| {
             let can_lead = is_healthy(*voter) && are_connected(*voter, witness) && majority.len() == 2;
@@ -31,7 +32,8 @@ pub(crate) fn healthy_voters(members: &[HostId], witness: Option<HostId>, faults
     voters
 }
 
-/// Finds a move that a sequence of leaders makes twice. Under unchanging faults, a leader may leave and return once.
+/// Finds a change from one leader to another that occurs twice in `leaders`. While the faults stay the same, leadership
+/// may leave a replica and return to it only once.
 pub(crate) fn repeated_move(leaders: &[ReplicaId]) -> Option<(ReplicaId, ReplicaId)> {
     let moves: Vec<_> = leaders.windows(2).map(|pair| (pair[0], pair[1])).filter(|(from, to)| from != to).collect();
     moves.iter().enumerate().find(|(at, one)| moves[..*at].contains(one)).map(|(_, one)| *one)

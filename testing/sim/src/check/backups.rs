@@ -2,7 +2,7 @@
 //!
 //! - No key has two owners, and in a complete backup every key has an owner.
 //! - A key's owner has every write that was acknowledged before the backup began, unless its export is stale.
-//! - A backup that claims to be one moment is one moment.
+//! - A backup that claims to be consistent matches the state of all groups at a single point in time.
 
 use crate::check::splits::{Floor, Lengths, SplitOracle};
 use crate::machines::shard::{KEYS, Shard, is_shard};
@@ -19,13 +19,14 @@ pub(crate) struct BackupOracle<'a> {
 }
 
 impl<'a> BackupOracle<'a> {
-    /// Call this before the first attempt.
+    /// Notes each key's acknowledged writes. Call this before the first attempt at the backup.
     pub(crate) fn begin(oracle: &'a SplitOracle) -> Self {
         let floors = (0..KEYS).map(|key| oracle.floor(key)).collect();
         Self { oracle, floors }
     }
 
-    /// Whether the history in which the backup began is still the current history.
+    /// Whether no restore or recovery has happened since the backup began, so that the reference history still applies
+    /// to it.
     pub(crate) fn applies(&self) -> bool {
         self.oracle.is_undisturbed_since(self.floors[0])
     }
@@ -56,7 +57,8 @@ impl<'a> BackupOracle<'a> {
         if manifest.consistent && self.applies() {
             self.oracle.check_moment(&lengths)?;
         }
-        // The run's ordinary group may be on other hosts.
+        // Ignore a skipped group that is no shard: the run's one other group may have no replica on the hosts of the
+        // backup.
         let is_complete = manifest.skipped.iter().all(|skipped| !is_shard(skipped.group))
             && manifest.unreachable.is_empty()
             && manifest.groups.iter().all(|export| !export.stale);

@@ -68,7 +68,8 @@ impl SimHost {
             entries.or_else(|| over("bytes wait in a queue", bytes, queue_bytes_max))
         };
         let transfers = shared.transfers.list();
-        // A job that waits for a thread holds nothing yet, and stays listed even if its successor has ended.
+        // A receive job that still waits for a pool thread uses no resources yet, so it is not counted. Its transfer
+        // stays in the list even after a newer transfer has replaced it and ended.
         let has_begun = |t: &&SnapshotTransfer| t.bytes > 0 || !incarnation.has_waiting_jobs();
         let receiving = transfers.iter().filter(|t| t.direction == Direction::Receiving).filter(has_begun);
         // Count groups: a transfer superseded by a newer one of the same group ends only in its next step.
@@ -136,7 +137,7 @@ fn log_in_memory(incarnation: &Incarnation, swarm: &Swarm) -> (u64, u64) {
     let max = if incarnation.host.steps.len() == 1 {
         bound.max(cores().map(Core::needed_bytes).sum::<usize>() as u64)
     } else {
-        // The replicas that factories start are not among the incarnation's groups.
+        // `incarnation.groups` lacks the replicas that factories have started, so count the cores too.
         let replicas = cores().count().max(incarnation.groups.len());
         LOG_MEMORY_FACTOR * bound + replicas as u64 * swarm.hosts * swarm.queue_bytes()
     };

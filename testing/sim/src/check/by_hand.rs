@@ -1,7 +1,8 @@
-//! Checks a group that the application starts by hand, by what its hosts and clients have seen:
+//! Checks a group that the application starts by hand, using what its hosts and clients have observed. A *life* is one
+//! epoch of the group.
 //!
-//! - No two stores of a host get its seat.
-//! - Each life of the group is linearizable. So an empty group that serves in place of the real group is noticed.
+//! - The catalog never gives a host's seat in the group to two different stores.
+//! - Each life of the group is linearizable. This also detects an empty group that serves in place of the real group.
 //! - A restored life begins with exactly the writes of its export.
 //! - A life answers no request that began after a later life had served.
 
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct HandOracle {
     seats: BTreeMap<HostId, StoreId>,
     lives: BTreeMap<GroupEpoch, Life>,
-    /// The list length with which the group's next epochs begin. The length is unknown in a recovery.
+    /// The list length with which the group's next epochs begin. `None` during a recovery, when that length is unknown.
     next_start: Option<u64>,
     /// The latest epoch that has served.
     newest: GroupEpoch,
@@ -40,7 +41,8 @@ pub(crate) struct Request {
 }
 
 impl HandOracle {
-    /// Records that the catalog has let a store begin the replica of its host.
+    /// Records that the catalog has granted the seat of `host` to `store`. Fails if another store already got that
+    /// seat.
     pub(crate) fn seated(&mut self, host: HostId, store: StoreId) -> Result<(), String> {
         match *self.seats.entry(host).or_insert(store) {
             first if first == store => Ok(()),
@@ -48,7 +50,7 @@ impl HandOracle {
         }
     }
 
-    /// Records that a recovery has reported that the catalog may have lost writes.
+    /// Forgets the granted seats. Call this when a recovery reports that the catalog may have lost writes.
     pub(crate) fn forget_seats(&mut self) {
         self.seats.clear();
     }
@@ -91,7 +93,8 @@ mod tests {
 
     const NEXT_EPOCH: GroupEpoch = GroupEpoch(FIRST_EPOCH.0 + 1);
 
-    /// The violation of these answered requests, after two writes and a rollback to the first write.
+    /// Returns the violation that `requests` cause when they follow two writes and a rollback that keeps only the first
+    /// write.
     fn violation(requests: &[(GroupEpoch, bool, u64)]) -> String {
         let mut oracle = HandOracle::default();
         oracle.expect_lives(Some(1));

@@ -82,8 +82,8 @@ struct Group {
     leading: BTreeMap<HostId, Term>,
     /// The highest commit position of each term's leader.
     commits: BTreeMap<Term, LogPos>,
-    /// The highest commit index that each term's leader has sent or stored. This covers a leader that stops before it
-    /// is observed again.
+    /// The highest commit index that each term's leader has sent or stored. This accounts for commits by a leader that
+    /// stops before the oracle next inspects its core.
     told: BTreeMap<Term, Index>,
     /// The hash of the log through each durable entry that any host ever had.
     chains: HashMap<(Index, Term), u64>,
@@ -92,16 +92,17 @@ struct Group {
     applied: BTreeMap<HostId, Index>,
     /// The shadows of copied directories, as of the copy.
     copies: BTreeMap<HostId, Shadow>,
-    /// The group has several histories on purpose, and its scenario checks it.
+    /// The group's history forks on purpose, so the oracle skips it and leaves the checks to its scenario.
     exempt: bool,
-    /// The group splits. Its entries and memberships are not tracked here, because a child's log has no beginning.
+    /// The group splits. Its entries and memberships are not tracked here, because a child group's log starts at the
+    /// split's index, not at index 1.
     splits: bool,
 }
 
 #[derive(Debug, Default)]
 struct State {
     groups: BTreeMap<GroupId, Group>,
-    /// Groups may appear unannounced. Such groups are checked like groups that split.
+    /// Whether groups may appear that were never registered with the oracle. They are checked like groups that split.
     is_open: bool,
     violation: Option<String>,
     hash: Hash64,
@@ -294,7 +295,8 @@ impl Group {
 }
 
 impl State {
-    /// A catalog's ID is random, so it cannot be announced. Like a group that splits, its entries are not tracked.
+    /// Returns the group's model, and creates it if needed. A catalog's ID is random, so it cannot be registered in
+    /// advance. Its entries are not tracked, as for a group that splits.
     fn group(&mut self, group: GroupId) -> &mut Group {
         self.groups.entry(group).or_insert_with(|| Group {
             splits: self.is_open || longboat_engine::config::CATALOG_GROUPS.contains(&group.0),
@@ -308,7 +310,7 @@ fn forgets_vote(before: HardState, after: HardState) -> bool {
 }
 
 impl Oracle {
-    /// Runs `check` unless the replica on `host` runs on a wrong directory.
+    /// Runs `check`, unless `host` has started without its own data volume.
     fn with_replica(&self, group: GroupId, host: HostId, check: impl FnOnce(&mut Group) -> Result<(), String>) {
         if !self.timelines.is_outsider(host) {
             self.with(group, check);
@@ -325,7 +327,7 @@ impl Oracle {
         }
     }
 
-    /// Leaves the checks of a group with several histories to its scenario.
+    /// Turns off the oracle's checks of a group whose history forks on purpose. The group's scenario checks it instead.
     pub(crate) fn exempt(&self, group: GroupId) {
         self.state.lock().groups.entry(group).or_default().exempt = true;
     }
@@ -339,7 +341,7 @@ impl Oracle {
         });
     }
 
-    /// Allows groups that nobody announces, whose logs begin anywhere.
+    /// Allows groups that are never registered with the oracle, and whose logs may start at any index.
     pub(crate) fn expect_any_groups(&self) {
         self.state.lock().is_open = true;
     }
@@ -446,7 +448,8 @@ impl Oracle {
                 continue;
             }
             if group.leading.get(&host) == Some(&hard.term) {
-                // A leader that stops in this round is not observed again, but restarts with this commit index.
+                // Note the commit index now: if the leader stops in this round, its core is never inspected again, but
+                // it restarts with this commit index.
                 group.tells(hard.term, hard.commit);
             }
             group.shadows.entry(host).or_default().submitted(change);
@@ -543,7 +546,8 @@ impl Oracle {
         });
     }
 
-    /// Begins the history of every group anew, for a cluster that is founded from a backup and has no ordinary groups.
+    /// Discards what is known about every group. Used when a new cluster is founded from a backup, in a run whose
+    /// groups are all checked like groups that split.
     pub(crate) fn begin_anew(&self) {
         self.state.lock().groups.values_mut().for_each(|group| *group = Group { splits: true, ..Group::default() });
     }
@@ -555,7 +559,8 @@ impl Oracle {
             if is_open && g.splits {
                 g.tells(Term(0), replica.core.start().index);
             }
-            // A recovery begins a history with its own terms and indexes. Its workload checks the group from then on.
+            // A recovery starts a new epoch, whose terms and indexes may conflict with the old ones. From then on the
+            // workload checks the group instead of the oracle.
             g.exempt = g.splits && replica.shared.epoch() > FIRST_EPOCH;
             if g.exempt { Ok(()) } else { g.observe(host, &replica.core, applied) }
         });

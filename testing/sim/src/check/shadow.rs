@@ -1,5 +1,5 @@
-//! A reference model of a host's journal: the fold of the updates that its store accepted, and of those reported
-//! durable.
+//! A reference model of a host's journal: the state that results from applying, in order, the updates that its store
+//! accepted, and the state from only those reported durable.
 //!
 //! The model shares no code with the store. The checker compares the model with the state recovered after a crash, and
 //! with every outgoing message.
@@ -220,7 +220,7 @@ impl Fold {
 /// The model of one replica's store: its durable state and its pending updates.
 #[derive(Clone, Debug, Default)]
 pub struct Shadow {
-    /// The fold of what was reported durable.
+    /// The state that results from the updates reported durable.
     pub durable: Fold,
     pending: VecDeque<Change>,
 }
@@ -244,8 +244,9 @@ impl Shadow {
     /// Finds a position at or below `matched` where the durable log differs from a write that was pending when a
     /// message of `term` was created. A crash could restore the old entry.
     ///
-    /// Updates from earlier terms precede the message. So do those from the same term, whose leader never overwrites
-    /// acknowledged entries. Overwrites by a later term's leader follow it.
+    /// Pending updates from terms before `term` were made before the message. Those from `term` itself are treated the
+    /// same way, since that term's leader never overwrites acknowledged entries. Overwrites by a later term's leader
+    /// came after the message, and are ignored.
     pub fn replaced_by(&self, matched: Index, term: Term) -> Option<LogPos> {
         let before =
             self.pending.iter().take_while(|change| !change.replaces_replica()).filter(|c| c.hard.term <= term);

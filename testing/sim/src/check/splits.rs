@@ -52,18 +52,20 @@ struct State {
     deletions: BTreeMap<GroupId, Deletion>,
     /// The writes that were reported as not applied.
     unapplied: BTreeSet<u64>,
-    /// Set while groups may lose the ends of their histories.
+    /// Set during a recovery from a lost quorum, when groups may lose their latest writes.
     recovery: Option<recovery::Recovery>,
     /// Set while a group is restored into the running cluster, and may not exist yet.
     is_restoring: bool,
-    /// Rises when the cluster is restored. Also rises at the beginning and the end of a group's restore or a recovery.
+    /// A counter that invalidates the checks of requests in flight. It is incremented when the cluster is restored, and
+    /// at the beginning and the end of a group's restore or of a recovery.
     era: u64,
 }
 
 /// The length of each key's list, in each group.
 pub(crate) type Lengths = BTreeMap<GroupId, BTreeMap<u8, u64>>;
 
-/// What was known of a key when a request began. The request is checked against it only if the era has not changed.
+/// What was known of a key when a request began. The request is checked against it only if no restore or recovery has
+/// begun or ended since.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Floor {
     /// The longest list that a completed request had seen.
@@ -71,7 +73,7 @@ pub(crate) struct Floor {
     era: u64,
 }
 
-/// What the callers of `delete_group` have learned, in ascending order.
+/// What the callers of `delete_group` know about a deletion, ordered from least to most progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Deletion {
     /// No call has returned.
@@ -103,7 +105,7 @@ impl SplitOracle {
         self.oracle.splitting_group(group, Index::ZERO);
     }
 
-    /// Leaves a group that holds no keys to its workload.
+    /// Turns off the Raft checks of a group that holds no keys. The group's workload checks it instead.
     pub(crate) fn unchecked_group(&self, group: GroupId) {
         self.oracle.exempt(group);
     }
@@ -113,7 +115,8 @@ impl SplitOracle {
         outcome.unwrap_or_else(|what| self.violate(what));
     }
 
-    /// Checks the outcome of a request for `key`, unless its history may have been cut short since it began.
+    /// Checks the outcome of a request for `key`, unless a restore or recovery may have discarded writes of the key
+    /// since the request began.
     fn check_request(&self, key: u8, floor: Floor, check: impl FnOnce(&mut State) -> Result<(), String>) {
         self.check(|state| if state.era == floor.era && !state.is_forfeited(key) { check(state) } else { Ok(()) });
     }
@@ -171,7 +174,8 @@ impl SplitOracle {
     pub(crate) fn decided(&self, parent: GroupId, split: &Split, moved: Option<Range<u8>>) {
         let (child, index) = (split.child(), split.index());
         self.check(|state| {
-            // A survivor's log may have another split at this index than the committed split.
+            // During a recovery, a surviving replica's log may have a different split at this index from the one that
+            // was committed.
             let is_new = state.recovery.is_some() && !state.children.contains_key(&child);
             match state.decisions.insert((parent, index), moved.clone()) {
                 Some(known) if known == moved && !is_new => return Ok(()),
@@ -243,8 +247,8 @@ impl SplitOracle {
         });
     }
 
-    /// Records that `group` reported a write as applied, but has lost its output. The lost output was a refusal if the
-    /// key has moved.
+    /// Checks a write that `group` reported as applied without being able to return its output. If the key has moved to
+    /// another group, the write may be absent, since the lost output may have been a refusal.
     pub(crate) fn applied_without_output(&self, group: GroupId, Append { key, serial }: Append, floor: Floor) {
         self.check_request(key, floor, |state| {
             match state.serials.contains(&serial) || state.keys[usize::from(key)].owner != group {
@@ -320,7 +324,8 @@ impl SplitOracle {
         });
     }
 
-    /// Records a read that began after its group had reported `command` as committed. `floor` is the command's floor.
+    /// Records a read that began after its group had reported `command` as committed. `floor` is what was known of the
+    /// key when `command` began.
     pub(crate) fn read_after(&self, Append { key, serial }: Append, len: u64, floor: Floor) {
         self.read(key, len, floor);
         self.check_request(key, floor, |state| {

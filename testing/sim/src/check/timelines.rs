@@ -1,4 +1,5 @@
-//! Checks that a cluster exchanges nothing with the hosts that have started without their volumes: its *outsiders*.
+//! Checks that a cluster sends nothing to its *outsiders*: the hosts that have started on an empty disk because their
+//! data volume was not mounted.
 //!
 //! The checker judges by what the workload has done to each directory, never by what the hosts believe. An outsider may
 //! send messages. Any effect on the other hosts shows in a reply, or is found by the other checkers.
@@ -16,7 +17,7 @@ pub(crate) struct Timelines {
 }
 
 impl Timelines {
-    /// Names the outsiders from now on. Hosts that change sides must be down.
+    /// Replaces the set of outsiders. A host must be down while it enters or leaves the set.
     pub(crate) fn begin(&self, outsiders: BTreeSet<HostId>) {
         *self.outsiders.lock() = outsiders;
     }
@@ -25,7 +26,7 @@ impl Timelines {
         self.outsiders.lock().contains(&host)
     }
 
-    /// Takes effect at the host's next start.
+    /// Makes `host` claim another cluster's ID, from its next start on.
     pub(crate) fn set_foreign(&self, host: Option<HostId>) {
         *self.foreign.lock() = host;
     }

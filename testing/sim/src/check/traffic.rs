@@ -9,8 +9,8 @@ pub(crate) const WINDOW_NANOS: u64 = 1_000_000_000;
 /// Consecutive windows over the limit that make a violation. A resumed host answers its backlog in one burst, which
 /// can span two.
 const WINDOWS: u32 = 3;
-/// Per host and heartbeat interval: a heartbeat, a probe and their responses, and as many again for elections and
-/// retried requests.
+/// The messages allowed per host and heartbeat interval: four for a heartbeat, a probe and their responses, and four
+/// more for elections and retried requests.
 const MESSAGES_PER_HEARTBEAT: u64 = 8;
 
 /// The message counts of the current window.

@@ -87,9 +87,10 @@ impl HostClock {
         self.skew_nanos.store(nanos, Ordering::Relaxed);
     }
 
-    /// Lets a clock that stands still run again. After many steps back it would stand for longer than the checks wait.
+    /// Restarts a clock that stands still because it was set back. Otherwise, after many backward jumps, it could stand
+    /// still for longer than the progress checks wait.
     pub(crate) fn resume(&self) {
-        // The date stops at zero, so one step may not be enough.
+        // The wall-clock time is clamped at zero, so one forward jump may not close the gap.
         while let nanos @ 1.. = self.now().0 - self.date() {
             self.set(nanos as i64);
         }
@@ -138,7 +139,8 @@ impl HostClock {
 }
 
 impl Clock for HostClock {
-    /// Without a skew, hosts agree on the order of an operator's commands.
+    /// Global time plus the skew. Without a skew, all hosts therefore timestamp an operator's commands in the same
+    /// order.
     fn unix_nanos(&self) -> u64 {
         self.world.now().0 + self.skew_nanos.load(Ordering::Relaxed)
     }

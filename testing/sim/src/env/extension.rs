@@ -1,5 +1,5 @@
-//! Runs a layer above the host, such as the range store, on simulated hosts. The caller brings its clients and their
-//! checks.
+//! Runs a layer above the host, such as the range store, on simulated hosts. The caller supplies the layer's clients
+//! and their checks.
 
 use crate::env::host::SimHost;
 use crate::swarm::Swarm;
@@ -29,7 +29,7 @@ impl World {
     }
 
     /// Gives the hosts an extension, which must use no threads, files or real time. `source` is called at each start of
-    /// a host, with a number that is new whenever the directory is.
+    /// a host, with a number that changes whenever the host's data directory is replaced.
     ///
     /// Returns the context for the extension's tasks. One of them must call [`Context::for_each_episode`].
     pub fn extend(&mut self, source: impl Fn(u64) -> Box<dyn Extension> + 'static) -> Context {

@@ -1,7 +1,7 @@
 //! Front ends: processes that run the product's external client against the hosts' endpoints, and their faults.
 //!
 //! The front ends run whenever the workload's tasks are polled. Faults of the hosts' network do not affect the
-//! connections of front ends, so a host that is cut off from its peers still answers a front end.
+//! connections of front ends, so a host that is cut off from its peers still answers front ends.
 
 mod endpoint;
 mod links;
@@ -90,7 +90,7 @@ impl FrontEnds {
         }
     }
 
-    /// The front ends of a host that has lost power are not told so at once.
+    /// Stalls the connections of a host that has lost power, so that its front ends notice the loss only after a delay.
     pub(crate) fn lose_power(&mut self, host: HostId, now: Time) {
         let until = now.plus_nanos(self.rng.below(STALL_MILLIS_MAX * MILLI));
         self.endpoints.get(&host).into_iter().for_each(|endpoint| endpoint.stall(until));

@@ -139,8 +139,8 @@ pub struct SimHost {
     pub(crate) is_worn: bool,
     /// The disk has a space limit, and may fill up.
     pub(crate) tight: bool,
-    /// Set under a descriptor limit or a read-only disk: the time from which the process may have abandoned an
-    /// operation.
+    /// Set while the disk is read-only or file descriptors are limited. From this time on, the process may have given
+    /// up on an operation because of that limit.
     pub(crate) limited: Option<Time>,
     /// The planned crash of the running process during a disk mutation.
     pub(crate) dies: Option<Midway>,
@@ -251,7 +251,8 @@ impl SimHost {
         let is_outsider = around.oracle.timelines.is_outsider(self.id);
         let oracle = if is_outsider { Arc::default() } else { Arc::clone(&around.oracle) };
         oracle.recovered_store(self.id, &found);
-        // The operator may forget a removal notice too. The replica must then be notified again.
+        // On every second start, simulate an operator who has forgotten that a replica was told of its removal. The
+        // replica is then started, and must be told again.
         if self.starts.is_multiple_of(2) {
             self.replicas.values_mut().filter(|p| p.told).for_each(|p| p.told = false);
         }
@@ -303,11 +304,13 @@ impl SimHost {
             host.shared.waive_catalog();
         }
         if around.oracle.timelines.is_foreign(self.id) {
-            // The first cluster that is established counts in handshakes.
+            // Handshakes use the first cluster ID that is established on a host, so set the foreign ID before the real
+            // one.
             host.shared.stores.timeline.establish(u128::MAX);
         }
         if placement_file.is_none() {
-            // A real host deletes replaced replicas when it resumes its managed replicas, which it always does.
+            // A real host always resumes its managed replicas at startup, which deletes replaced replicas. This host
+            // has no factories and skips that step, so delete them here.
             host.starter.delete_replaced();
         }
         let hosts = self.around.swarm.hosts;
@@ -466,7 +469,8 @@ impl SimHost {
     pub(crate) fn toggle_mount(&mut self) {
         self.clear_faults();
         self.lift_disk_limits();
-        // The end of a slow period restores only the disk that is mounted at that time.
+        // When a slow-disk fault ends, it resets the delays of only the disk that is mounted then. So reset this disk's
+        // delays before the swap.
         let usual = self.around.swarm.disk();
         self.disk.set_delays(usual.latency_nanos, usual.jitter_nanos);
         let (disk, seed) = self.volume.take().unwrap_or_else(|| {
@@ -584,7 +588,7 @@ impl Incarnation {
         }
     }
 
-    /// The position that this host knows of another host's store.
+    /// The position of another host's store, as last known to this host.
     pub(crate) fn standing_of(&self, host: HostId) -> Option<StorePosition> {
         self.host.shared.stores.standing(host)
     }

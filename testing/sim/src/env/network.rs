@@ -119,7 +119,8 @@ pub struct Port {
 #[derive(Debug)]
 pub struct Network {
     net: Mutex<Net>,
-    /// No delivery is due before this time, in nanoseconds. Read without the lock after each step.
+    /// No delivery is due before this time, in nanoseconds. It is atomic so that the driver can read it after each step
+    /// without taking the lock.
     quiet_until: Arc<AtomicU64>,
     clock: Arc<SimClock>,
     oracle: Arc<Oracle>,

@@ -87,7 +87,7 @@ impl World {
         let groups = self.around.swarm.groups.iter();
         let spared = groups.map(|(group, _)| self.around.oracle.members(*group)).all(|members| {
             let here = members.hosts.values().any(|m| m.host == host);
-            // A member that is fenced for good already counts as the group's one loss.
+            // A permanently fenced member already uses up the one loss that the group can tolerate.
             !members.is_joint() && (!here || (members.voters.len() >= 3 && self.never_believed(&members).is_none()))
         });
         // A replica that is joining on this host may become a member at any moment.
@@ -132,7 +132,8 @@ impl World {
         Some(now.plus_nanos(self.plan_rng().magnitude(200, COPY_MILLIS_MAX) * MILLI))
     }
 
-    /// Rolls the directory back to its copy, provided that every peer knows of a later state.
+    /// Rolls the directory back to its copy, provided that every peer has seen a later position of the host's store and
+    /// so can detect the rollback.
     pub(crate) fn put_back(&mut self, host: HostId) {
         let at = self.at(host);
         let Some((disk, copied)) = self.hosts[at].copy.take() else { return };
@@ -231,7 +232,7 @@ impl World {
         self.plan.rng_mut()
     }
 
-    /// Discards the reserved host's data: its whole directory, or only its quarantined replicas.
+    /// Discards the data of the host that was chosen for a loss: its whole directory, or only its quarantined replicas.
     pub(crate) fn lose(&mut self, host: HostId) {
         let now = self.now();
         let at = self.at(host);
@@ -370,7 +371,8 @@ impl World {
         if self.clients.asks(group) {
             return;
         }
-        // A new member gets the store ID that the requesting host knows, so ask a host that knows the current one.
+        // A new member is recorded with the store ID that the requesting host knows for the member's host. So send the
+        // request from a host that knows the current store ID.
         let store = self.hosts[at].store;
         let knows = |h: &HostId| {
             let incarnation = self.hosts[self.at(*h)].incarnation.as_ref();

@@ -42,7 +42,7 @@ pub enum GrayFault {
 }
 
 impl GrayFault {
-    /// The host that is unwell, unless this is a fault of a link.
+    /// The host that has the fault, or `None` for a fault of a link.
     pub(crate) fn host(self) -> Option<HostId> {
         match self {
             Self::SlowDisk { host, .. } | Self::HungDisk(host) | Self::StuckWorker(host, _) | Self::Paused(host) => {

@@ -56,7 +56,7 @@ impl DiskStorage {
         self.unsynced.drain(..).for_each(|request| request.complete(Ok(())));
     }
 
-    /// Serves the waiting requests, as a store does once it is idle.
+    /// Syncs the storage if any sync request is waiting, as a real store does once it is idle.
     pub(crate) fn rest(&mut self) {
         if !self.unsynced.is_empty() {
             self.flush();

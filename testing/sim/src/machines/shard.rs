@@ -1,4 +1,5 @@
-//! A state machine that can split, in all three kinds: a range of keys, each with a list of serial numbers.
+//! A state machine that can split, in exclusive, concurrent and on-disk variants. Its state is a range of keys, each
+//! with a list of serial numbers.
 //!
 //! The machine reports every change to the [`SplitOracle`]. The on-disk kind loses unsynced changes on power loss.
 
@@ -29,10 +30,10 @@ pub(crate) const ROOT: GroupId = GroupId(1_000);
 pub(crate) const MACHINE: &str = "shard";
 /// The output of a command for a key that the group does not own. Positions start at 1.
 pub(crate) const NOT_OWNER: u64 = 0;
-/// This command gives the root its keys in a shared store. No group owns the command's key, so it otherwise changes
-/// only the applied index.
+/// In a shared store, this command makes the root group claim all keys. Otherwise it changes only the applied index,
+/// because no group owns its key.
 pub(crate) const FIRST_COMMAND: Append = Append { key: u8::MAX, serial: 0 };
-/// More than the clients of a run use, so that sessions rarely expire.
+/// The limit on client sessions. It exceeds what the clients of a run use, so that sessions rarely expire.
 const SESSIONS_MAX: u32 = 32;
 
 /// Whether the group is the root or one of its descendants.
@@ -77,7 +78,7 @@ impl Codec for Length {
 /// The replicated state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shard {
-    /// The last command or split.
+    /// The index of the last applied command or split.
     applied: Index,
     /// The keys that the group owns.
     lists: BTreeMap<u8, Vec<u64>>,
@@ -92,7 +93,8 @@ impl Shard {
         Self { applied, lists: (0..KEYS).map(|key| (key, Vec::new())).collect() }
     }
 
-    /// The keys that move. The argument is the first of them, and each side must keep a key.
+    /// The keys that `split` moves to the child. The split's argument is the first key to move. `None` unless parent
+    /// and child each end up with a key.
     fn moved(&self, split: &Split) -> Option<Range<u8>> {
         let (first, last) = (*self.lists.keys().next()?, *self.lists.keys().next_back()?);
         split.argument().first().filter(|at| first < **at && **at <= last).map(|at| *at..last + 1)
@@ -182,9 +184,10 @@ pub(crate) struct ShardSettings {
     pub(crate) kind: MachineKind,
     /// The padding of a snapshot, in bytes.
     pub(crate) ballast: usize,
-    /// Whether each change is durable at once, and so before the writes of the journal.
+    /// Whether each change is synced at once, so that it becomes durable ahead of the journal's pending writes.
     pub(crate) syncs: bool,
-    /// Whether the on-disk machines of a host share their keys and their syncs, and split in place.
+    /// Whether the on-disk machines of a host share one store, in which they sync together, split in place and must not
+    /// have overlapping keys.
     pub(crate) shares_store: bool,
 }
 

@@ -59,8 +59,8 @@ impl DynMachine for Watched {
 
     fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
         self.oracle.planned.call(self.host, self.group)?;
-        // After a restart, entries that are already stored are passed in again. The state then belongs to a later
-        // index.
+        // After a restart, an on-disk machine is given entries that it has already applied. Its state is then ahead of
+        // these entries, so its hash cannot be compared at their index.
         let stored = self.inner.storage();
         let call = Call { oracle: &self.oracle, group: self.group, host: self.host };
         let last = call.ended(self.inner.apply_slice(run, after, slice))?;

@@ -6,9 +6,11 @@ use longboat_logdb::SharedLog;
 use longboat_raft::HostId;
 use std::path::Path;
 
-/// The number of power losses to try. More than half of them tear a record that spans several sectors.
+/// The number of power losses to try. A record that spans several sectors is torn by more than half of all power
+/// losses.
 const LOSSES_MAX: u64 = 8;
-/// The number of offsets to try. Few bytes matter in a journal that is mostly checkpointed.
+/// The most byte offsets to try corrupting. Many may be needed, since the store reads few bytes of a journal that is
+/// mostly checkpointed.
 const BYTES_MAX: usize = 2_000;
 
 /// Finds a disk seed with which a power loss now tears the journal record being written. `None` if no write is in

@@ -1,5 +1,5 @@
-//! The requirements on the faulty host and its groups beyond the general invariants, as described in the table. They
-//! must not depend on how a fault is injected.
+//! What the fault matrix requires of the faulty host and its groups, beyond the general invariants. These checks must
+//! not depend on how a fault is injected.
 
 use super::scene::{Scene, has_temporary};
 use super::{Fault, GROUP, Place, SECOND};
@@ -58,10 +58,10 @@ impl Fault {
     /// Which quiesced groups the fault may wake.
     fn may_wake_groups(self) -> Woken {
         match self {
-            // Nobody needs the disk, and host heartbeats continue.
+            // A quiesced group does not use the disk, and host heartbeats still get through, so nothing wakes it.
             Self::FailedSync | Self::Stall | Self::NoHandles | Self::ReadOnly => Woken::None,
             Self::SlowLink => Woken::None,
-            // The host transfers its leaders.
+            // The host hands the leadership of its groups to other hosts, which wakes those groups.
             Self::LowDiskSpace | Self::NoDiskSpace => Woken::Leaders,
             // Peers hear nothing from the host for longer than this check runs.
             Self::Kill | Self::TornTail | Self::Suspended | Self::CutOff | Self::Unheard => Woken::Leaders,

@@ -64,7 +64,7 @@ impl Scene {
             assert!(world.run_until(by, is_there), "seed {seed} does not reach {scene:?}");
         }
         if place == Place::Quiesced {
-            // Let the writes caused by quiescing complete.
+            // Let the disk writes that quiescing has caused complete.
             let by = world.now().plus_nanos(SILENT_NANOS);
             world.run_until(by, |_| false);
         }

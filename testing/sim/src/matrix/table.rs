@@ -12,7 +12,7 @@ pub const PLACES: [&str; 6] =
     ["leader", "follower", "joining", "quiesced", "saving a snapshot", "during a membership change"];
 /// The name of each column's test in the module of a simulated fault.
 const TESTS: [&str; 6] = ["leader", "follower", "joining", "quiesced", "saving", "changing"];
-/// The requirement on the groups in each column, for any fault.
+/// What is required of the groups under any fault, for each column of the matrix.
 const GROUPS: [&str; 6] = [
     "its groups commit under any leader",
     "the other replicas commit",

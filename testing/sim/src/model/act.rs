@@ -40,7 +40,8 @@ pub(crate) enum Action {
     Elapse,
     /// A lease's duration passes on one clock, as part of `Elapse`. This action is never enabled by itself.
     Tick { node: u8 },
-    /// A follower asks its leader to close its forwarded proposals.
+    /// A follower asks its leader to append no more of the proposals that it has forwarded so far, so that it can learn
+    /// which of them were lost.
     Close { node: u8 },
     /// A leader transfer is requested.
     Transfer { node: u8, to: u8 },
@@ -212,7 +213,8 @@ impl Model {
                 actions.push(Action::Lose { packet });
             }
             let is_raft = !matches!(self.packets.at(packet).packet, Packet::Snapshot(..) | Packet::Report { .. });
-            // Forwarded runs are never duplicated: a real link is a stream, and the entries would be applied twice.
+            // Forwarded proposals are never duplicated: a real link is a stream and cannot duplicate them, and a
+            // duplicate would be applied twice.
             let is_forward = |p: &Packet| matches!(p, Packet::Raft(m) if matches!(m.body, Body::Forward(_)));
             if left(Budget::Copies) && is_raft && !is_forward(&self.packets.at(packet).packet) {
                 actions.push(Action::Copy { packet });

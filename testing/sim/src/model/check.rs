@@ -10,7 +10,8 @@
 //! - There is one committed history. It grows only at a leader, is durable on a majority, is never lost from a disk,
 //!   and is in the log of every later leader. No replica that lacks part of it could be elected.
 //! - A read index is at least the commit index at the time of the request (checked in `act`).
-//! - When a leader has stopped its heartbeats, a follower without a timer has its log and commit index.
+//! - Once a leader has stopped its heartbeats, each follower that has no timer has the same log and commit index as the
+//!   leader.
 //! - A command reported as lost is never committed.
 //! - No later leader may commit while a replica has a lease (checked in `leases`).
 
@@ -270,8 +271,8 @@ impl Model {
         Ok(())
     }
 
-    /// A resting leader sends nothing, and host heartbeats show no mismatch for its delegated followers. Those
-    /// followers must therefore be up to date or have a timer.
+    /// A resting leader sends no messages, and host heartbeats cannot reveal that one of its delegated followers is
+    /// behind. Each such follower must therefore be up to date, or have a timer running.
     fn check_delegation(&self, now: &State) -> Result<(), String> {
         let cores = || now.nodes.iter().map(|id| &self.nodes.at(*id).core);
         for leader in cores().filter(|core| core.is_resting()) {
@@ -291,7 +292,8 @@ impl Model {
     }
 
     /// A quiesced leader and its quiesced followers have the same log and commit index, except for followers marked as
-    /// lagging. Any other pair of quiesced replicas differs in term or leader, which their hosts compare.
+    /// lagging. Quiesced replicas that differ in term or leader are not checked, since their hosts detect that
+    /// mismatch.
     fn check_quiescence(&self, now: &State) -> Result<(), String> {
         if !self.config.silent {
             return Ok(());
@@ -311,7 +313,7 @@ impl Model {
     }
 
     /// Once a removed replica has been told to stop, the remaining ones can still elect a leader. A former voter counts
-    /// as a candidate, because it campaigns when asked to help.
+    /// as a candidate, because it campaigns if another replica asks it to.
     fn check_not_stranded(&self, now: &State) -> Result<(), String> {
         let views = || now.nodes.iter().map(|id| (self.views[*id as usize], self.nodes.at(*id)));
         // Skip states with batches in flight, on which a remaining replica may be waiting.

@@ -37,11 +37,11 @@ pub struct Config {
     pub(crate) silent: bool,
     /// Failure detection is left to the hosts, which also confirm reads.
     pub(crate) delegates: bool,
-    /// The replicas that propose leases. The others propose to have none.
+    /// The replicas that, as leader, propose to enable read leases. The other replicas propose to disable them.
     pub(crate) leases: &'static [u64],
-    /// Replica 1 receives no message of a term after the first term.
+    /// Replica 1 receives no message with a term above 1, so it never hears of later elections.
     pub(crate) cuts_off: bool,
-    /// Every state is also recovered from the loss of each set of replicas.
+    /// In every state, the recovery from a lost quorum is also checked, for each set of replicas that could be lost.
     pub(crate) recovers: bool,
     /// The search also starts from a state in which replica 1 leads term 1.
     pub(crate) led: bool,

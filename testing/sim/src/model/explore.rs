@@ -1,5 +1,5 @@
-//! The search: alternates between cheapest-first exploration and random walks from the frontier and the start, each for
-//! half of the states.
+//! The search of the state space. It alternates between cheapest-first exploration and random walks, each of which gets
+//! half of the state budget. A walk begins at an initial state or at the frontier of the exploration.
 //!
 //! Normal actions are cheap and faults are expensive, so the search covers long fault-free histories as well as shorter
 //! faulty ones. Counting actions alone would stop at short histories full of faults.

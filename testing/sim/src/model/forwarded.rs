@@ -11,7 +11,7 @@ use std::hash::{Hash, Hasher};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Forwarded {
     open: Vec<(Term, u64)>,
-    /// The first close response of the newest term that has one.
+    /// The leader's first response to a close request, in the newest term that has such a response.
     answer: Option<ClosedForwards>,
     /// The marks of the commands reported as lost. Only the checks use them, so they survive crashes.
     lost: Vec<u64>,
@@ -23,7 +23,8 @@ impl Forwarded {
         self.open.push((term, sequence));
     }
 
-    /// The range to close, if a command forwarded in `term` is still open.
+    /// The forwarded commands that the leader should be asked to close. `None` unless a command forwarded in `term` is
+    /// still unresolved.
     pub(crate) fn to_close(&self, term: Term) -> Option<Forwards> {
         let last = self.open.iter().filter(|(of, _)| *of == term).map(|(_, sequence)| *sequence).max()?;
         Some(Forwards { start: 0, commands: last + 1, changes: 0 })
@@ -46,7 +47,7 @@ impl Forwarded {
         self.open.clear();
     }
 
-    /// Handles a crash, after which no client is waiting.
+    /// Forgets the unresolved commands after a crash, since no client waits for them any more.
     pub(crate) fn forget(&mut self) {
         (self.open, self.answer) = (Vec::new(), None);
     }
@@ -56,7 +57,8 @@ impl Forwarded {
     pub(crate) fn handed(&mut self, own: ReplicaId, log: &[Mark], handed: Index) {
         let log = &log[..log.len().min(handed.0 as usize)];
         self.open.retain(|(_, sequence)| !log.iter().any(|mark| mark.what == command(*sequence, own)));
-        // Only the leader of its term appends a forwarded command, so it precedes every entry of a later term.
+        // A forwarded command can be appended only by the leader of the term in which it was sent. So if it is still
+        // missing once an entry of a later term has committed, it is lost.
         if let Some(newest) = log.last().map(|mark| mark.term) {
             self.lose(own, |term, _| term < newest);
         }

@@ -1,7 +1,8 @@
 //! Lease reads, as the engine serves them, and the invariant that makes them safe.
 //!
-//! Clocks are the one thing that replicas share here. A lease's duration passes on all of them in a single action,
-//! which is the assumption of leases: no clock passes a whole duration while another passes less than a lease.
+//! The replicas' clocks are coupled in one way only: a single action advances all of them by a lease's duration. This
+//! models what leases assume, that no clock advances by the whole duration before the holder's clock has ended its
+//! lease.
 
 use super::act::{Action, Model, Next};
 use super::state::{Budget, State};
@@ -13,7 +14,8 @@ use std::hash::Hash;
 pub(crate) struct ReadTimes(Vec<(u64, Time)>);
 
 impl ReadTimes {
-    /// Serves a read by the lease, or notes its time.
+    /// Serves a read under the lease if there is one. Otherwise notes when the read began, so that its confirmation can
+    /// renew the lease.
     pub(crate) fn start(&mut self, core: &Core, now: Time, context: u64) -> Option<ReadReady> {
         let index = core.lease_read_index(now);
         self.0.extend((index.is_none() && core.uses_leases()).then_some((context, now)));

@@ -1,23 +1,25 @@
 //! The protocol that merges two neighbouring ranges, and its exhaustive check. `longboat-ranges` implements it.
 //!
-//! `groups` models a key space with merges, splits, recoveries, backups and lost ranges, on the commands of `range`,
-//! the check of `verdict` and the online restore of `admission`. `clients` models retries, lease reads and a watch, and
-//! `storage` one host's lagging replicas. As in [`split`](super::split), every [`Rule`] can be switched off, and the
-//! search must then find a counterexample. These models contain no production code and use only `std`.
+//! `groups` models a key space with merges, splits, recoveries, backups and lost ranges. It uses `range` for the
+//! commands, `verdict` for the ownership check and `admission` for online restores. `clients` models retries, lease
+//! reads and a watch, and `storage` one host's lagging replicas. As in [`split`](super::split), every [`Rule`] can be
+//! switched off, and the search must then find a counterexample. These models contain no production code and use only
+//! `std`.
 //!
 //! The *target* T absorbs its right neighbour, the *source* S. At most one group serves a key, and it has every
 //! acknowledged write that no recovery has destroyed.
 //!
 //! # State
 //!
-//! All of this is in the replicated descriptor. A range's first key never changes.
+//! A range keeps all of the following state in its replicated descriptor. A range's first key never changes.
 //!
 //! - The *version* is the incarnation of the group (its identity, with the epoch) and the generation. Every change of
 //!   the descriptor raises the generation, including that of a fixed boundary.
-//! - The *tenure* ranks copies of a key after a recovery. It rises when keys come back into service or change groups in
-//!   a merge. A split copies it. The generation cannot do this job, because a replayed split raises it too.
-//! - The *annex* is the first key and the tenure of what a Commit has added. To *join* it, the range takes the higher
-//!   of the two tenures for all its keys, and forgets the annex.
+//! - The *tenure* is a number that decides which copy of a key is newer after a recovery. It rises when keys come back
+//!   into service or change groups in a merge. The child of a split inherits it. The generation cannot rank the copies,
+//!   because a replayed split raises the generation too.
+//! - The *annex* records the first key and the tenure of the keys that a Commit has added to the range. To *join* the
+//!   annex, the range adopts the higher of its own tenure and the annex's for all its keys, and forgets the annex.
 //!
 //! | State | Serves | Meaning |
 //! | --- | --- | --- |
@@ -30,8 +32,9 @@
 //! | `Superseded` | no | It is retired, and a check has found that another range has later rows of its first key. |
 //! | `Sealed` | no | It will never serve again, and may be deleted. |
 //!
-//! A range that does not serve refuses writes, reads, scans and `Describe`. A frozen or checking one says to retry, and
-//! the others that they are not the owner. Routing and the cover of a key space ignore retired and sealed ranges.
+//! A range that does not serve refuses writes, reads, scans and `Describe`. A frozen or checking range tells the client
+//! to retry, and the other non-serving ranges answer that they do not own the key. Retired and sealed ranges are
+//! ignored in routing, and in deciding whether the ranges cover the key space.
 //!
 //! # Commands
 //!
@@ -60,8 +63,8 @@
 //!
 //! # The driver
 //!
-//! A leader acts on its own range's state, so a successor resumes and two drivers do no harm. All its reads are
-//! linearizable.
+//! A range's leader chooses its next step from the range's replicated state. So a new leader resumes where the old one
+//! stopped, and two concurrent drivers do no harm. All of a driver's reads are linearizable.
 //!
 //! | State | The leader |
 //! | --- | --- |
@@ -75,20 +78,23 @@
 //!
 //! # Recovery and restore
 //!
-//! In a new epoch, a range that is not retired or sealed is `Checking` before it serves anything. It forgets its part
-//! in a merge, but keeps its annex. So is every child that the recovery's replay splits off.
+//! In a new epoch, a range that is not retired or sealed enters `Checking` before it serves anything. It forgets its
+//! part in a merge, but keeps its annex. Every child that is split off while the recovery replays the log enters
+//! `Checking` too.
 //!
-//! The *check* needs the descriptors of the key space at one moment, which may be long before its verdict is applied.
-//! Read every group that the catalog or a host lists, and the last child of each, until two passes are equal. One such
-//! view serves any number of checks. Only a group that is sealed, deleted or gone (no surviving replica has its state)
-//! may be left out. Hosts may be unreachable, so a recovery has the catalog list the survivors' ranges first.
+//! The *check* decides which keys a range may serve. It needs a *view*: the descriptors of the whole key space as of
+//! one moment, which may be long before its verdict is applied. To get one, read every group that the catalog or a host
+//! lists, and the last child of each, until two passes give equal results. One view can be used for any number of
+//! checks. Only a group that is sealed, deleted or gone (no surviving replica has its state) may be left out. Hosts may
+//! be unreachable during a check, so a recovery first records the survivors' ranges in the catalog.
 //!
 //! A range *loses* a key to another that serves it, or that is `Checking` with a higher tenure for it. The later first
 //! key breaks a tie, and then the higher group ID, so a range outranks its ancestors. A retired range *can revive* if
 //! it does not lose its first key, no frozen range has that key, and it *follows an older range* or outranks a checking
-//! range at the first key that they share. The former means that it is not superseded, and that a checking range ends
-//! at its first key and has no higher generation. Either shows that a group has just gone back to a state from before
-//! it retired. If the owner of its keys is merely gone, a backup may have newer rows.
+//! range at the first key that they share. A retired range follows an older range if it is not superseded, and a
+//! checking range with no higher generation ends at its first key. Either condition shows that another group has just
+//! reverted to a state from before the range retired. The range does not revive if the owner of its keys is merely
+//! gone, since a backup may have newer rows.
 //!
 //! | A range that is | Finds, in this order | Verdict |
 //! | --- | --- | --- |
@@ -105,17 +111,18 @@
 //! | | It follows an older range. | Yield, at its first key |
 //! | | neither | wait |
 //!
-//! So a range announces its claim before it looks for others, and serves only once they have withdrawn theirs. A
-//! retired range revives only during a check, which settles the matter: a later loss brings nothing back. Keys stay
-//! without a range only if a group is gone or has reverted to an earlier state, and no retired range can revive. That
-//! *gap* needs an operator.
+//! A range thus announces its claim to its keys before it looks for rival claims, and serves only once the rivals have
+//! withdrawn theirs. A retired range revives only during a check, and that decision is final: losing another group
+//! later does not revive it. Keys stay without a range only if a group is gone or has reverted to an earlier state, and
+//! no retired range can revive. That *gap* needs an operator.
 //!
 //! # Gaps
 //!
-//! An online restore admits an export that begins in a gap and meets no other export. The restore skips an export whose
-//! keys all have owners. It refuses instead if such an owner or its ancestor has begun a new epoch, and any of three
-//! conditions holds. First, the owner has no higher generation. Second, it had merged by the time of the backup. Third,
-//! it is another range of the backup, although the exported range is lost and not merged.
+//! An online restore admits an export whose span begins in a gap and overlaps no other gap. The restore skips an export
+//! whose keys all have owners. It fails instead if such an owner or its ancestor has begun a new epoch, and any of
+//! three conditions holds. First, the owner's generation is not higher than the export's. Second, the owner had already
+//! been merged away when the backup was taken. Third, the owner is another range of the backup, although the exported
+//! range is lost and not merged.
 //!
 //! `fill_gaps` waits until no range is `Checking`. It sends Revive to the retired ranges that begin in the first gap.
 //! If there are none, it creates an empty range from there to the last key, which is `Checking` with tenure 0.
@@ -123,18 +130,19 @@
 //! # Backups
 //!
 //! A backup omits retired and sealed ranges. It is complete only if all other exports are `Serving`, and cover the key
-//! space exactly once. The driver holds the catalog's lock from before Reserve, and for a deletion, so that backups
-//! succeed and an operator's deletion sees the merge. No invariant here depends on it.
+//! space exactly once. The driver takes the catalog's lock before it sends Reserve, and also to delete a range. This
+//! lets backups succeed, and lets an operator's deletion notice the merge. No invariant of this model depends on that
+//! lock.
 //!
 //! # Clients
 //!
 //! - A command without an answer is retried only at S. S's session records a refusal like any result, and the client
 //!   then uses a new sequence number. If S is deleted first, the outcome is unknown.
 //! - A lease read waits for the commit index that its leader has published, and checks the state in the lookup.
-//! - After Freeze, the driver checks that each unexpired cursor of S has acknowledged everything, and exists on T.
-//!   Checking before Reserve too only saves a pause.
-//! - A watch confirms each cursor that it creates with `Describe`. It skips commands outside its span, whose ends a
-//!   merge may have removed meanwhile. The stream of a merged range ends without an error.
+//! - After Freeze, the driver checks that each unexpired cursor of S has acknowledged everything, and exists on T. An
+//!   extra check before Reserve is only an optimization, which avoids freezing S for a merge that would abort.
+//! - A watch confirms each cursor that it creates with `Describe`. It skips commands outside its span, because a merge
+//!   may have extended a watched range beyond that span. The stream of a merged range ends without an error.
 
 mod admission;
 mod clients;
@@ -153,7 +161,7 @@ pub enum Rule {
     ReserveChecksGeneration,
     /// Freeze is conditional on the source's generation.
     FreezeChecksGeneration,
-    /// Reserve and Freeze are conditional on the epoch too, because a recovery repeats generations.
+    /// Reserve and Freeze are conditional on the epoch too, because generation numbers can be reused after a recovery.
     CommandsCheckEpoch,
     /// Commit is conditional on the merge's ID.
     CommitChecksId,
@@ -161,7 +169,8 @@ pub enum Rule {
     FirstDecisionWins,
     /// Thaw is conditional on the merge's ID.
     ThawChecksId,
-    /// Thaw raises the generation of a source that Freeze has not reached.
+    /// A Thaw that reaches the source before Freeze raises the source's generation, so that the late Freeze has no
+    /// effect.
     ThawFencesFreeze,
     /// Finish is conditional on the decision.
     FinishNamesDecision,
@@ -173,19 +182,20 @@ pub enum Rule {
     FrozenRangeChecks,
     /// A frozen range whose target is lost retires: the target may have served newer rows.
     SourceOfLostTargetRetires,
-    /// A frozen range checks, instead of retiring, if another range has taken the place of its target.
+    /// A frozen range whose target is missing begins a check, instead of retiring, if another range has taken the
+    /// target's place.
     SucceededTargetIsNotLost,
     /// The range that has taken the target's place may be frozen or checking.
     SuccessorNeedNotServe,
-    /// A range checks in each new epoch.
+    /// A range runs the ownership check at the start of each new epoch.
     NewEpochChecks,
     /// A target forgets its reservation in a new epoch.
     NewEpochEndsMerge,
-    /// The child of a split that a recovery replays checks too.
+    /// A child that is split off while a recovery replays the log also runs the ownership check.
     ReplayedChildChecks,
     /// A check uses the descriptors of one moment.
     ConsistentView,
-    /// A recovery has the catalog list the survivors' ranges before any of them checks.
+    /// A recovery records the survivors' ranges in the catalog before any of them runs its ownership check.
     RecoveryListsRanges,
     /// A check reads the last child of each range, which the catalog may not list yet.
     ViewHasLastChild,
@@ -210,13 +220,14 @@ pub enum Rule {
     LoserIsSuperseded,
     /// A split does not raise the tenure.
     SplitKeepsTenure,
-    /// Thaw raises the tenure above that of a Commit that lost.
+    /// Thaw raises the source's tenure above the tenure that the aborted merge's Commit would have given its keys.
     ThawRaisesTenure,
-    /// Resume raises the tenure too, as Thaw does.
+    /// Resume raises the range's tenure, as Thaw does.
     ResumeRaisesTenure,
-    /// Resume exceeds every tenure in the view: a range that fills a gap cannot know the tenure of the lost range.
+    /// Resume sets a tenure above every tenure in the check's view, because a range that fills a gap cannot know the
+    /// tenure of the lost range.
     ResumeAboveView,
-    /// A range that fills a gap checks before it serves.
+    /// A range that fills a gap runs the ownership check before it serves.
     FillerChecks,
     /// Commit leaves the tenure of the target's own keys as it is.
     AnnexHasOwnTenure,
@@ -226,7 +237,7 @@ pub enum Rule {
     RevivalNeedsRollback,
     /// A retired range does not revive if its target has split the keys off again, and that child is gone.
     RevivalChecksGeneration,
-    /// A revived range checks before it serves.
+    /// A revived range runs the ownership check before it serves.
     RevivedRangeChecks,
     /// A range is sealed only if others serve all its keys.
     SealOnlyIfServed,
@@ -234,7 +245,7 @@ pub enum Rule {
     SealBeforeDeletion,
     /// The deletion is conditional on the epoch of the Seal.
     DeletionChecksEpoch,
-    /// An online restore admits a range only if it begins in a gap, and meets no other.
+    /// An online restore admits a range only if its span begins in a gap and overlaps no other gap.
     RestoreNeedsGap,
     /// An online restore is refused if an owner of the export's keys has begun a new epoch, and has no higher
     /// generation.
@@ -267,19 +278,19 @@ pub enum Rule {
     RetiredKeepsSessions,
     /// A command without an answer is not resent when its group is deleted.
     DeletedMeansUnknown,
-    /// The driver checks the cursors while the source is frozen.
+    /// The driver checks the change stream cursors only once the source is frozen.
     CheckCursorsWhenFrozen,
-    /// The source's cursors have acknowledged every change, not just read it.
+    /// The merge commits only if the source's cursors have acknowledged every change, not just read it.
     CursorIsAcknowledged,
-    /// The source's cursors exist on the target.
+    /// The merge commits only if each of the source's cursors also exists on the target.
     CursorIsOnTarget,
     /// Change streams omit Commit.
     StreamsOmitSteps,
     /// A watch skips commands outside its span.
     WatchFiltersBySpan,
-    /// Commit has the source's rows.
+    /// The Commit command carries a copy of the source's rows.
     CommitCarriesRows,
-    /// Commit writes under a new prefix.
+    /// Commit writes the merged rows under a new local key prefix.
     CommitUsesNewPrefix,
 }
 

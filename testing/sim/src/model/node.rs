@@ -26,8 +26,8 @@ pub(crate) const HEARTBEAT: u64 = 1;
 /// A replica that still produces output after this many rounds is considered to loop forever.
 const ROUNDS_MAX: usize = 50;
 
-/// The identity of an entry, apart from its index. Only the payloads of membership changes are hashed: a witness has no
-/// others, and commands differ in their sequence numbers.
+/// The identity of an entry, apart from its index. Command payloads are not hashed, since a witness does not store them
+/// and sequence numbers already tell commands apart. The payloads of membership changes are hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Mark {
     pub(crate) term: Term,
@@ -61,7 +61,7 @@ struct Persisted {
     cut_tail: Option<Index>,
     runs: Vec<Run>,
     install: Option<SnapshotMeta>,
-    /// The log that it makes durable.
+    /// The whole log, as it is on disk once this batch is durable.
     history: Vec<Mark>,
 }
 

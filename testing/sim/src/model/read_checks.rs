@@ -1,6 +1,7 @@
-//! Reads that are confirmed by hosts, as the engine does it.
+//! Models how the engine confirms a leader's reads through messages between hosts, instead of Raft heartbeats.
 //!
-//! With one group, a host's hash sum is the term and leader that its follower is delegated to, or nothing.
+//! Real hosts compare a sum of hashes over all their groups. The model has one group, so that sum reduces to the term
+//! and leader of the host's delegated follower, or to nothing.
 
 use super::node::Said;
 use super::state::Packet;
@@ -17,7 +18,7 @@ struct Waiting {
     confirmed: Vec<ReplicaId>,
 }
 
-/// Whether the leader's host counts the member in its sum.
+/// Whether the leader's host includes this member in the hash sum that it compares with the member's host.
 fn is_counted(core: &Core, member: ReplicaId) -> bool {
     core.progress(member).is_some_and(Progress::is_delegated) && !core.lagging().contains(&member)
 }

@@ -1,6 +1,7 @@
-//! Checks the decisions of a recovery from a lost quorum, by the production code, for every set of lost replicas.
+//! Checks the decisions that the production code makes in a recovery from a lost quorum, for every set of lost
+//! replicas.
 //!
-//! The survivors' disks are the evidence. Invariants:
+//! The recovery decides from the survivors' disks alone. Invariants:
 //! - A log that is reported as complete (`is_whole`) has every committed entry.
 //! - The chosen log has every entry that an intact survivor knows to be committed.
 //! - A replica is chosen if any survivor has a state machine, and never a witness.

@@ -42,7 +42,7 @@ pub(super) trait Model {
 pub struct Outcome {
     /// Distinct states visited.
     pub states: usize,
-    /// Actions on the shortest path to the last of them.
+    /// The number of actions on the shortest path to the last state visited.
     pub depth: usize,
     /// The first violation.
     pub counterexample: Option<Counterexample>,

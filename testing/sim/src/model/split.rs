@@ -1,9 +1,9 @@
 //! An exhaustive check of the split protocol, on three abstract models.
 //!
 //! `replicas` models how the replicas of the parent hand a part of their state to the replicas of the child. `sessions`
-//! models clients whose requests cross the split, and `in_place` a parent and a child that share a store.
-//! Every [`Rule`] of the protocol can be switched off, and the search
-//! must then find a counterexample: that shows both that the rule is needed and that the model can see its absence.
+//! models clients whose requests cross the split, and `in_place` a parent and a child that share a store. Every
+//! [`Rule`] of the protocol can be switched off, and the search must then find a counterexample: that shows both that
+//! the rule is needed and that the model detects when the rule is missing.
 //!
 //! These models contain no production code and use only `std`. The simulator's split runs check the implementation.
 
@@ -28,17 +28,18 @@ pub enum Rule {
     CheckOrigin,
     /// An on-disk state machine stores the split index in the same write as the drop.
     AtomicDrop,
-    /// A child that exists without state is offered the snapshot.
+    /// A child replica that already exists without state is offered the child's initial snapshot.
     OfferToEmptyChild,
-    /// The offer keeps the child's term and vote.
+    /// Offering the initial snapshot to a child replica preserves its term and vote.
     KeepVote,
-    /// The offer keeps the log of a child that has state.
+    /// Offering the initial snapshot to a child replica that already has state preserves its log.
     KeepLog,
     /// Replaying the split does not create a child replica that has a tombstone.
     ReplayChecksTombstone,
-    /// Only stores that the entry names create a child replica.
+    /// A host creates a child replica only if the split entry names its store ID.
     ReplayChecksStore,
-    /// An accepted split is held until the child has committed past the split index.
+    /// After an accepted split, the parent stays in a *hold*, which restricts its snapshots and membership changes,
+    /// until the child has committed past the split index.
     WaitForChildCommit,
     /// During the hold, the parent saves no snapshot that covers the split index.
     HoldSaves,
@@ -48,13 +49,15 @@ pub enum Rule {
     HoldMembership,
     /// Replaying the split renews the hold, even if the stored state is past it.
     RebuildHold,
-    /// A replica that could propose the end entry may send snapshots before that entry commits.
+    /// A replica that is ready to propose the entry that ends the split may send snapshots before that entry commits.
     ReleaseWithoutQuorum,
     /// A witness has no hold: it sends no snapshots, and may never see an end entry.
     WitnessesDoNotHold,
-    /// A replica whose stored state is past the split infers a refusal only if it would have created the child.
+    /// A replica whose stored state is past the split concludes from a missing child that the split was refused, but
+    /// only if it would have created that child.
     InferOnlyIfSeeding,
-    /// A tombstone ends the hold only if it is the child's.
+    /// A tombstone with the child's ID ends the hold only if it has the child's origin, and is not from an unrelated
+    /// group.
     CheckTombstoneOrigin,
     /// The removal of the local child ends the hold.
     ReleaseOnRemoval,
@@ -78,7 +81,7 @@ pub enum Rule {
     CreateOnlyAbsentChild,
     /// The child's state from a split in place is durable before the child's first record.
     SyncBeforeChildRecord,
-    /// Replaying the storage's last command, if that is a split, records the child.
+    /// If the last command in the storage is a split, replaying it after a restart records the child in the journal.
     ReplayRecordsChild,
     /// A child does not recover while its parent still has the keys.
     DeferOverlappingSnapshot,

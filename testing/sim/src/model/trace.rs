@@ -64,8 +64,8 @@ fn replay(model: &mut Model, start: &State, path: &[Action]) -> Option<String> {
 
 /// Removes the actions that are not needed to reach a violation. Returns the violation and the formatted path.
 ///
-/// Removing runs of adjacent actions does not beat a breadth-first search, but makes a random walk short enough to
-/// read.
+/// Removing runs of adjacent actions cannot shorten a path from a breadth-first search, but it makes a random walk
+/// short enough to read.
 pub(crate) fn shorten(
     model: &mut Model,
     start: &State,

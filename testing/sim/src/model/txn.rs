@@ -2,9 +2,9 @@
 //! describes the protocol.
 //!
 //! `store` has the ranges with their commands and queries, `client` one attempt of a transaction, and `resolver` the
-//! readers and sweepers that clear what a client has left. `cluster` interleaves their steps with the faults. As in
-//! [`split`](super::split), every [`Rule`] can be switched off, and the search must then find a counterexample. The
-//! model contains no production code and uses only `std`.
+//! readers and sweepers that clear the locks and records that a client has left behind. `cluster` interleaves their
+//! steps with the faults. As in [`split`](super::split), every [`Rule`] can be switched off, and the search must then
+//! find a counterexample. The model contains no production code and uses only `std`.
 //!
 //! # Properties
 //!
@@ -15,7 +15,8 @@
 //!
 //! # Abstractions
 //!
-//! - A range is one copy of its rows, and a command or a query is one atomic step. A rerun is another client.
+//! - A range is one copy of its rows, and a command or a query is one atomic step. A rerun of a transaction is modelled
+//!   as another client.
 //! - A transaction's ID is the number of its client, since real IDs never repeat.
 //! - A resolver may abandon a transaction at any time, and an initial value may expire at any time.
 //! - A command that times out is applied at any later time, or never. That includes a lost reply.
@@ -38,13 +39,14 @@ pub use configs::{Config, RULES, all, named};
 pub enum Rule {
     /// A read returns only once the earlier reads have been tested again.
     ReadTestsEarlierReads,
-    /// A stamp does not hold while another transaction has locked any of its keys.
+    /// A read's stamp fails validation while another transaction holds a lock on any of its keys.
     LockFailsStamp,
-    /// A deletion raises the mark. Otherwise a scan misses a row that was inserted and deleted again.
+    /// A deletion raises the range's deletion mark. Otherwise a scan would miss that a row was inserted and deleted
+    /// again.
     DeletionRaisesMark,
-    /// After a restart or a split, the mark starts at the range's position.
+    /// After a restart or a split, the range's deletion mark starts at its current log position.
     MarkStartsAtPosition,
-    /// A repeated check tests the newest read too.
+    /// When a validation round is repeated, it also validates the newest read.
     RepeatTestsNewestRead,
     /// The primary key is locked before any key in another range.
     PrimaryIsLockedFirst,
@@ -54,9 +56,10 @@ pub enum Rule {
     PurgeFollowsFinish,
     /// A client that finds neither its lock nor its record reports an unknown outcome: the record may have been purged.
     GoneIsUnknown,
-    /// A stamp holds only in its own tenure, so it does not survive a recovery.
+    /// A stamp is valid only in the range tenure in which it was read, so it does not survive a recovery.
     StampNeedsTenure,
-    /// Decide needs the tenure of its Prepare, because a recovery can bring back a lock that was abandoned.
+    /// Decide succeeds only in the range tenure in which its Prepare ran, because a recovery can bring back a lock that
+    /// was abandoned.
     DecideNeedsTenure,
     /// A merge raises the tenure of the keys that change groups.
     MergeRaisesTenure,

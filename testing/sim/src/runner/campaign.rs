@@ -85,7 +85,7 @@ fn checked(seed: u64, run_seed: &impl Fn(u64) -> Report) -> Report {
     report
 }
 
-/// The progress that a ledger records for a range of seeds.
+/// The progress that a campaign's results file (its ledger) records for a range of seeds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Known {
     /// The first seed that is not recorded.

@@ -1,8 +1,8 @@
 //! Shrinks a failing seed to fewer hosts, groups, faults and requests.
 //!
 //! A [`Reduction`] removes one thing from a seed's configuration, and has a text form so that one command replays the
-//! result. [`shrink`] applies reductions greedily. Each changes the run and may hide the bug, so it is tried under
-//! several schedules.
+//! result. [`shrink`] applies reductions greedily. Each reduction changes the order of events and may hide the bug, so
+//! it is tried with several random schedules.
 
 use crate::env::network::NetworkFaults;
 use crate::runner::report::{Report, live};

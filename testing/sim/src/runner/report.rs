@@ -85,7 +85,7 @@ pub struct Totals {
     pub frames_doubled: u64,
     /// Seeds in which a host archived a journal segment.
     pub archiving: u64,
-    /// The mixed seeds that drew each feature.
+    /// For each feature, the number of mixed-workload seeds that enabled it.
     pub features: BTreeMap<String, u64>,
     /// Groups that were recovered from a lost quorum.
     pub recoveries: u64,
@@ -99,9 +99,9 @@ pub struct Totals {
     pub foreign_hosts: u64,
     /// New clusters that were founded from a backup.
     pub foundings: u64,
-    /// Seats that hosts have got in groups that they start by hand.
+    /// Seats (permissions to create an initial member) that the catalog granted for groups started by hand.
     pub seats: u64,
-    /// Losses of directories whose hosts then ran their start-up code beside the other hosts.
+    /// Data directory wipes after which the wiped hosts ran their start-up code while the other hosts were up.
     pub wipes: u64,
     /// Groups that were restored from plain exports.
     pub restored_exports: u64,

@@ -80,7 +80,8 @@ pub fn every_call_resolves_with_its_reply_or_a_typed_error() {
     cluster.finish(&[]);
 }
 
-/// Each incarnation numbers its calls from 1, so the number alone would match.
+/// Each incarnation numbers its calls from 1, so a late reply to the old incarnation has the same call number as a new
+/// call. It must still be ignored.
 pub fn a_late_reply_does_not_answer_a_call_made_after_a_restart() {
     let mut cluster = Cluster::start(1, 1, |_| {});
     let held = serve(&cluster, SERVER);
@@ -100,7 +101,7 @@ pub fn a_late_reply_does_not_answer_a_call_made_after_a_restart() {
     cluster.finish(&[]);
 }
 
-/// A burst takes a few frames, and the calls beyond the limit are refused without being sent.
+/// A burst of calls is batched into a few frames, and the calls beyond the limit are refused without being sent.
 pub fn concurrent_calls_share_frames_and_are_bounded() {
     const LIMIT: usize = 16 << 10;
     let mut cluster = Cluster::start(1, 1, |_| {});

@@ -103,7 +103,7 @@ fn fail_over(cluster: &mut Cluster) -> u64 {
     elapsed_ms(cluster)
 }
 
-/// The leaders' host crashes in a burst that exceeds its links.
+/// The host that leads all groups crashes during a write burst that exceeds the bandwidth of its links.
 pub fn groups_with_a_witness_fail_over_like_those_with_three_voters() {
     let [(voters, voters_ms, _), (witnessed, witnessed_ms, lost)] =
         [Cluster::start(1, 16, |_| {}), with_witness(1, 16)].map(|mut cluster| {
@@ -165,7 +165,8 @@ fn measure_install(mut cluster: Cluster, bytes_per_s: u64, seconds: u64) {
     cluster.finish(&[("snapshots", installed, 1), ("unapplied entries", unapplied, 4), ("failed writes", errors, 0)]);
 }
 
-/// The entries that arrive while the snapshot loads are twice the follower's share of memory.
+/// While the follower loads a snapshot, entries arrive that total twice its share of log memory. It must not need a
+/// second snapshot.
 pub fn a_follower_that_loads_a_snapshot_for_long_needs_no_other() {
     for (seed, is_on_disk) in [(1, false), (2, true)] {
         let mut cluster = Cluster::start(seed, 1, |swarm| {
@@ -207,9 +208,11 @@ pub fn a_follower_that_receives_a_snapshot_for_long_needs_no_other() {
 /// The rate of the leader's links, and the clients that saturate them.
 const LINK_BYTES_PER_S: u64 = 4 * MIB;
 const CLIENTS: usize = 64;
-/// On a full link, the commands in progress may wait for their turn.
+/// The most committed entries that may be unsent to a follower that has caught up. On a saturated link, each client's
+/// current command may still be queued.
 const UNSENT_MAX: u64 = CLIENTS as u64;
-/// Followers on equally full links drift apart. Writes are slowed only from a debt of 1 MiB.
+/// The most unsent entries allowed under sustained load. Followers on equally saturated links drift apart, and the
+/// leader slows writes only once a follower is 1 MiB behind.
 const UNSENT_DRIFT_MAX: u64 = MIB / (4 * KIB);
 const SAMPLES: u64 = 20;
 
@@ -265,7 +268,8 @@ pub fn followers_catch_up_after_a_surge() {
     }
 }
 
-/// A follower that is a little slower than the quorum sets the rate, and so stays close.
+/// The leader slows writes to the rate of a follower that is a little slower than the quorum, so that follower stays
+/// close.
 pub fn a_slightly_slower_follower_does_not_fall_behind() {
     let (mut cluster, mut load, before) = saturated(1, 4, LEADER);
     limit(&cluster, THIRD, LINK_BYTES_PER_S * 3 / 4);
@@ -274,9 +278,10 @@ pub fn a_slightly_slower_follower_does_not_fall_behind() {
     cluster.finish(&[("entries behind", behind, 700), ("rate lost in %", loss_percent(before, after), 30)]);
 }
 
-/// A follower that would need writes to be halved or worse is reported instead, until it has caught up.
+/// If waiting for a follower would halve the write rate or worse, the leader does not wait. It reports the follower's
+/// host as lagging until the follower has caught up.
 pub fn a_follower_on_a_slow_link_does_not_slow_the_rest() {
-    // Slowing writes is tried briefly for the faster link.
+    // With the faster of the two links, the leader first tries slowing writes for a while, so skip that trial period.
     for (seed, bytes_per_s, trial_nanos) in [(1, 256 * KIB, 0), (2, LINK_BYTES_PER_S * 3 / 8, 4 * SECOND)] {
         let (mut cluster, mut load, before) = saturated(seed, 4, LEADER);
         let health = |cluster: &Cluster| cluster.shared(LEADER).health_of(THIRD);

@@ -85,7 +85,7 @@ impl Scene {
     }
 }
 
-/// The creation is in flight while snapshots compact the log, at each of several offsets.
+/// A cursor is being created while snapshots compact the log. The delay between the two varies with the seed.
 pub fn a_cursor_created_during_compaction_misses_no_command() {
     for (seed, kind) in (0..9).zip(KINDS.into_iter().cycle()) {
         let mut scene = Scene::start(seed, kind);
@@ -146,7 +146,8 @@ pub fn a_cursor_outlives_the_replacement_of_every_replica() {
     }
 }
 
-/// The storage skips the replayed commands, but the cursor that was created and advanced between them needs them.
+/// After a restart, the on-disk state machine skips the replayed commands that it already has. A cursor that was
+/// created and advanced between those commands must still get them.
 pub fn cursor_entries_are_replayed_behind_on_disk_state() {
     for snapshots in [false, true] {
         let mut scene = Scene::start(2, Kind::OnDisk);
@@ -169,8 +170,8 @@ pub fn cursor_entries_are_replayed_behind_on_disk_state() {
     }
 }
 
-/// The storage covers the snapshot, but the cursors were only in the snapshot's file. The replica must not continue
-/// without them.
+/// The on-disk state is at least as new as the corrupt snapshot, but the cursors were stored only in that snapshot's
+/// file. The replica must not continue without them.
 pub fn an_on_disk_replica_with_a_corrupt_snapshot_gets_its_cursors_from_the_leader() {
     for seed in 0..6 {
         let mut scene = Scene::start(seed, Kind::OnDisk);
@@ -203,7 +204,8 @@ pub fn a_partitioned_replica_causes_a_timeout_instead_of_silence() {
     scene.finish(3);
 }
 
-/// Acknowledgements are not changes, and waiting for changes wakes nothing.
+/// A consumer's acknowledgements produce no further changes to acknowledge, and a consumer that waits for changes does
+/// not wake the group.
 pub fn a_group_with_a_waiting_consumer_quiesces() {
     let mut scene = Scene::start(4, Kind::Exclusive);
     scene.consume(false);

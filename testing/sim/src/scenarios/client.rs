@@ -255,7 +255,8 @@ pub fn a_client_leaves_a_paused_or_stalled_host() {
     }
 }
 
-/// A leader that is cut off from its followers steps down only after two election timeouts.
+/// A leader that is cut off from its followers steps down only after two election timeouts. The client must move on to
+/// the new leader sooner.
 pub fn a_client_leaves_a_leader_without_a_quorum() {
     let mut scene = Scene::start_with(1, 1, true, |swarm| swarm.election_timeout_nanos = 3 * SECOND);
     scene.slowest_request(SECOND);
@@ -306,7 +307,7 @@ pub fn calls_whose_timeout_is_a_few_round_trips_recover_from_an_outage() {
     scene.finish(&[("last failed call in ms", last_failure_ms, 7_500)]);
 }
 
-/// The calls of an outage take many round trips, and a new call does not wait for them.
+/// The calls that queued up during an outage need many round trips to drain, and a new call does not wait behind them.
 pub fn a_new_call_passes_the_backlog_of_an_outage() {
     let mut scene = Scene::start(1, 1, true);
     (1..=3).for_each(|host| scene.cluster.world.inject(GrayFault::Cut(OUTSIDE, HostId(host)), 4 * SECOND));
@@ -323,7 +324,8 @@ pub fn a_new_call_passes_the_backlog_of_an_outage() {
     scene.finish(&[("calls served before the new call", served_earlier, 4_000)]);
 }
 
-/// A burst of new calls exceeds the sessions of the group, so some of the new calls queue beside the backlog.
+/// A burst of new calls needs more sessions than the group has, so some of them are queued. They must still not wait
+/// behind the older backlog.
 pub fn new_calls_that_must_retry_do_not_wait_for_the_backlog() {
     const BACKLOG: u64 = 12_000;
     let mut scene = Scene::start(1, 1, true);
@@ -377,7 +379,8 @@ fn failover_beside_lost_groups(lost: u64) -> (u64, u64) {
     (failed, longest_ms)
 }
 
-/// The queue of a group that has a new leader does not wait for the probes of groups that stay unavailable.
+/// Calls queued for a group that has a new leader are not delayed by the client's probes of other groups that stay
+/// unavailable.
 pub fn a_failover_does_not_wait_for_groups_without_a_quorum() {
     let (failed, longest_ms) = failover_beside_lost_groups(600);
     assert!(failed == 0 && longest_ms < 3_000, "{failed} writes failed, and the longest took {longest_ms} ms");
@@ -397,13 +400,14 @@ fn burst(in_flight: usize) -> (u64, u64) {
     (failed, scene.cluster.world.now().nanos_since(begun) / MILLI)
 }
 
-/// Queued calls use the whole window of their host.
+/// Queued calls use the full flow control window to their target host, so a burst is not much slower than paced calls.
 pub fn a_burst_is_as_fast_as_calls_that_their_caller_paces() {
     let (paced, at_once) = (burst(2_000), burst(usize::MAX));
     assert!(at_once.0 == 0 && at_once.1 < 2 * paced.1, "(failures, ms) paced: {paced:?}, at once: {at_once:?}");
 }
 
-/// Most of the calls wait for the window of a host that never answers again.
+/// Most of the calls are queued behind the flow control window of the paused leader's host, and must be redirected to
+/// the new leader.
 pub fn a_burst_follows_a_new_leader() {
     let mut scene = Scene::start(1, 1, true);
     scene.cluster.world.inject(GrayFault::Paused(LEADER), 15 * SECOND);
@@ -444,14 +448,16 @@ fn calls_beside_a_lost_group(per_s: u64, in_session: bool) -> (u64, u64) {
     (failed, longest_ms)
 }
 
-/// The attempts of one group do not fill the window that it shares with the other groups of its host.
+/// Attempts to reach a group without a quorum must not fill the flow control window that it shares with the other
+/// groups on its host.
 pub fn a_group_without_a_quorum_does_not_delay_the_others_of_its_host() {
     let loads = [(5_000, true), (5_000, false)];
     let results = loads.map(|(per_s, in_session)| calls_beside_a_lost_group(per_s, in_session));
     assert!(results.iter().all(|(failed, longest_ms)| *failed == 0 && *longest_ms < 500), "{results:?}");
 }
 
-/// A search and a registration take 600 ms, and a write 400 ms.
+/// Locating the group and registering a session take 600 ms, and a write takes 400 ms, so each of the timeouts is long
+/// enough.
 pub fn first_commands_that_have_time_to_finish_are_sent() {
     let failed = [2_000, 1_500, 1_300].map(|timeout_ms| {
         let mut scene = Scene::start_with(1, 2, true, |swarm| {
@@ -511,7 +517,8 @@ pub fn a_lagging_replica_is_passed_over() {
     scene.finish(&[]);
 }
 
-/// With a cached route, a write or read takes the group's own round trip and one to its leader.
+/// With a cached route, a remote write or read takes the group's internal round trip, plus one round trip between
+/// client and leader.
 pub fn a_remote_request_costs_one_more_round_trip() {
     let mut scene = Scene::start(1, 1, true);
     let local = scene.cluster.write(&[GROUP], 0);

@@ -136,7 +136,8 @@ impl Cluster {
         let mut longest = 0;
         let mut is_busy = true;
         while is_busy {
-            // One more write follows: a slow call completes its requests before its simulated time has passed.
+            // Write once more after the last request has completed, because a slow state machine call completes its
+            // requests before the simulated time that it takes has passed.
             is_busy = self.world.clients.open() > 0;
             let errors = self.world.clients.outcomes.errors;
             self.world.clients.expect_progress();

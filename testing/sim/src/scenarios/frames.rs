@@ -1,4 +1,4 @@
-//! Acknowledgements share the system calls of appends, unless that would delay them.
+//! Acknowledgements are sent in the same system calls as appends, unless that would delay them.
 
 use super::cluster::{Cluster, LEADER, MIB, MILLI, SECOND};
 use crate::env::host::Role;
@@ -33,7 +33,8 @@ fn acks_under_load(cluster: &mut Cluster) -> [usize; 2] {
     [Lane::Control, Lane::Bulk].map(|lane| frames.iter().filter(|it| it.lane == lane).count())
 }
 
-/// Large appends fill the bulk lane in the second half.
+/// In the second half of the scenario, a large append fills the bulk lane, and acknowledgements must not queue behind
+/// it.
 pub fn acknowledgements_share_the_bulk_lane_only_while_it_is_clear() {
     let mut cluster = start();
     let [_, shared] = acks_under_load(&mut cluster);

@@ -55,7 +55,8 @@ fn views_of(cluster: &Cluster, host: HostId) -> [HostHealth; 3] {
     HOSTS.map(|observer| cluster.shared(observer).health_of(host))
 }
 
-/// With so many unsynced bytes the host takes no proposals, so ten of its leaders have no write that could time out.
+/// The backlog of unsynced bytes makes the host stop accepting proposals. Ten of its leaders therefore have no pending
+/// write whose timeout could reveal the hung disk.
 pub fn a_host_with_a_hung_disk_and_a_backlog_loses_its_leaders() {
     let mut cluster = Cluster::start(1, 12, |swarm| swarm.segment_bytes = 20 * MIB);
     let groups = cluster.groups();
@@ -86,7 +87,7 @@ pub fn a_host_with_a_stuck_worker_loses_its_leaders() {
         let groups = cluster.groups();
         cluster.wait("all groups quiesce", |world| world.awake().is_none());
         cluster.world.inject(GrayFault::StuckWorker(LEADER, role), 8 * SECOND);
-        // The groups without a write must move too.
+        // Only half of the groups get writes. The leaders of the other half must move too.
         let failover_ms = write_until(&mut cluster, LEADER, &groups[..5], 7 * SECOND, |w| are_led_elsewhere(w, LEADER));
         let write_ms = cluster.write_via(HostId(2), &groups, 0);
         let measured = [("new leaders in ms", failover_ms, FAILOVER_MS), ("next write in ms", write_ms, 500)];
@@ -98,8 +99,8 @@ pub fn a_host_with_a_stuck_worker_loses_its_leaders() {
     }
 }
 
-/// The poller itself judges the host's health, so a stuck poller is not reported. The host stops sending instead, and
-/// no leader returns early.
+/// The poller is the thread that judges the host's health, so it cannot report that it is stuck. Peers notice instead
+/// that the host has gone silent, and no leadership moves back while it is stuck.
 pub fn a_host_with_a_stuck_poller_loses_its_leaders() {
     for (seed, is_quiesced) in [(1, false), (2, true)] {
         let mut cluster = Cluster::start(seed, 10, |_| {});
@@ -108,7 +109,7 @@ pub fn a_host_with_a_stuck_poller_loses_its_leaders() {
             cluster.wait("all groups quiesce", |world| world.awake().is_none());
         }
         cluster.world.inject(GrayFault::StuckWorker(LEADER, Role::Poller), 15 * SECOND);
-        // The groups without a write must move too.
+        // Only half of the groups get writes. The leaders of the other half must move too.
         let failover_ms = write_until(&mut cluster, LEADER, &groups[..5], 9 * SECOND, |w| are_led_elsewhere(w, LEADER));
         let write_ms = cluster.write_via(HostId(2), &groups, 0);
         let terms = cluster.terms();
@@ -123,7 +124,8 @@ pub fn a_host_with_a_stuck_poller_loses_its_leaders() {
     }
 }
 
-/// No other member could win without the stalled host's vote, so an election would only end the reads.
+/// No other member could win an election without the stalled host's vote, so deposing the leader would only stop it
+/// from serving reads.
 pub fn a_leader_with_a_hung_disk_stays_if_it_is_needed_for_a_quorum() {
     let mut cluster = Cluster::start(1, 4, |_| {});
     let groups = cluster.groups();
@@ -137,7 +139,8 @@ pub fn a_leader_with_a_hung_disk_stays_if_it_is_needed_for_a_quorum() {
     cluster.finish(&[("new terms", new_terms, 0)]);
 }
 
-/// The leader cannot tell this from a crash of host 3, but its successor can.
+/// The leader is cut off from host 3, and cannot tell that from a crash of host 3. Its successor still reaches host 3,
+/// and so has a quorum without the hung disk.
 pub fn a_leader_with_a_hung_disk_leaves_for_a_quorum_that_it_does_not_reach() {
     let mut cluster = Cluster::start(1, 4, |_| {});
     let groups = cluster.groups();
@@ -148,7 +151,8 @@ pub fn a_leader_with_a_hung_disk_leaves_for_a_quorum_that_it_does_not_reach() {
     cluster.finish(&[("outage in ms", outage_ms, FAILOVER_MS)]);
 }
 
-/// The preferred leader reaches only the current leader, so each of its campaigns would cost the group its leader.
+/// The preferred leader reaches only the current leader, so each transfer to it would depose that leader and then fail
+/// to elect a new one.
 pub fn a_transfer_is_declined_by_a_target_that_reaches_no_quorum() {
     let mut cluster = Cluster::start(1, 1, five_voters);
     cluster.shared(LEADER).set_draining(true);
@@ -177,7 +181,8 @@ pub fn a_voter_with_a_hung_disk_does_not_keep_a_cut_off_leader_in_office() {
     cluster.finish(&[("new leader in ms", failover_ms, 6_000), ("next write in ms", write_ms, 500)]);
 }
 
-/// Neither the preference nor an idle time brings the leaders back, but the disk's recovery does.
+/// Leaders leave a host with a slow disk. They return only once the disk recovers, even though the host is their
+/// preferred leader and the groups have been idle.
 pub fn leaders_leave_a_slow_disk_until_it_recovers() {
     let mut cluster = Cluster::start(1, 10, |_| {});
     let (groups, terms) = (cluster.groups(), cluster.terms());
@@ -231,8 +236,8 @@ pub fn balancing_drains_and_elections_pass_over_a_slow_disk() {
     cluster.finish(&[("move in ms", move_ms, 10_000)]);
 }
 
-/// Hosts 3 to 5 write nothing, so their last syncs were fast. These old syncs must not be the baseline for hosts 1 and
-/// 2.
+/// Hosts 3 to 5 write nothing, so their last syncs were fast. Hosts 1 and 2 must not be judged slow by comparison with
+/// those outdated measurements.
 pub fn equally_slow_hosts_are_all_fit() {
     let mut cluster = Cluster::start(1, 2, |swarm| {
         swarm.hosts = 5;

@@ -8,7 +8,8 @@ use longboat_raft::{GroupId, HostId, Time};
 
 const HOSTS: [HostId; 3] = [HostId(1), HostId(2), HostId(3)];
 const GROUPS: u64 = 30;
-/// The groups that get a write and a read at a time, and the pause that follows. Each group gets its turn every 50 ms.
+/// The number of groups that get a write and a read in each turn. With the pause of `TURN_NANOS` between turns, each
+/// group gets requests every 50 ms.
 const GROUPS_PER_TURN: u64 = 10;
 const TURN_NANOS: u64 = 15 * MILLI;
 

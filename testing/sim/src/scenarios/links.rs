@@ -43,7 +43,8 @@ pub fn large_entries_cross_a_slow_link_once() {
 
 /// A host that missed entries of many groups, or many of one group, receives them once, at 80 % of the link's rate.
 pub fn a_returning_host_catches_up_at_the_rate_of_its_link() {
-    // Each write arrives in one piece, so the socket window must far exceed the bandwidth-delay product.
+    // The simulated network delivers each socket write in one piece, so the socket window must far exceed the
+    // bandwidth-delay product.
     for (seed, groups, rate, delay, window_bytes) in
         [(1, 100, 6 * MIB, MILLI, 128 << 10), (2, 1, 2 * MIB, 20 * MILLI, 1 << 20)]
     {
@@ -92,7 +93,7 @@ pub fn a_snapshot_fills_a_link_with_a_long_round_trip() {
     transfer_snapshot(96 * MIB, 32 * MIB, 150 * MILLI, 8 * MIB);
 }
 
-/// No chunk is resent although each takes seconds.
+/// No snapshot chunk is resent, although each takes seconds to cross the link.
 pub fn a_snapshot_crosses_a_slow_link_once() {
     transfer_snapshot(3 * MIB, MIB / 8, 20 * MILLI, MIB / 32);
 }
@@ -117,7 +118,7 @@ pub fn entries_are_not_resent_to_a_full_follower() {
     for _ in 0..20 {
         cluster.write(&cluster.groups(), 0);
         cluster.pass(100 * MILLI);
-        // Another process takes whatever the host frees.
+        // Fill the disk again, as if another process took whatever space the host frees.
         cluster.world.hosts[2].fill_disk(MIB);
     }
     limit(&cluster, FOLLOWER, 12 * MIB);

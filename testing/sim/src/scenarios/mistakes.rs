@@ -12,7 +12,8 @@ pub fn an_empty_host_at_another_address_does_not_fence_the_real_one() {
     for seed in 1..=4 {
         let mut cluster = Cluster::start(seed, 3, |_| {});
         let around = cluster.world.around.clone();
-        // Without power, the registered address times out instead of refusing.
+        // On even seeds the real host loses power, so that connections to its registered address time out instead of
+        // being refused.
         cluster.world.stop(host, seed % 2 == 0, 0);
         around.oracle.copy(host);
         around.oracle.forgot(host);
@@ -21,7 +22,7 @@ pub fn an_empty_host_at_another_address_does_not_fence_the_real_one() {
         std::mem::swap(&mut cluster.world.hosts[2], &mut duplicate);
         cluster.pass(seed * 3 * SECOND);
         if seed > 2 {
-            // This peer now knows the real store only from its disk.
+            // Restart a peer, so that it knows the real host's store ID only from its own disk.
             cluster.world.stop(other, false, 0);
             cluster.pass(5 * SECOND);
         }

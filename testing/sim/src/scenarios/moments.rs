@@ -1,5 +1,6 @@
-//! The races of a backup's moment. Clients write and read throughout each scenario, and each finished backup is checked
-//! as in a seeded run: it has every key once, with every earlier write, and is one moment.
+//! Races with a backup's *moment*, the single point in time that all its exports must reflect. Clients write and read
+//! throughout each scenario. Each finished backup is checked as in a seeded run: it has every key exactly once, with
+//! every earlier write, and reflects one point in time.
 
 use super::cluster::{MILLI, SECOND};
 use crate::env::host::SimHost;
@@ -32,7 +33,7 @@ const OTHER: GroupId = GroupId(500);
 /// The first key of the last shard. That shard has the highest ID, so it is exported last.
 const LAST_KEY: u8 = 12;
 const LONG: Duration = Duration::from_secs(60);
-/// The tasks of a run are polled at this interval, so a backup takes one step in that time.
+/// The workload's tasks are polled at this interval, so a backup advances by one step per interval.
 const STEP_NANOS: u64 = 2 * MILLI;
 
 /// Four shards on three hosts, and a catalog.
@@ -44,7 +45,7 @@ struct Scene {
 /// A backup under way.
 #[derive(Default)]
 struct Running {
-    /// Set when the first exports begin, if the backup is to wait there.
+    /// Set while the backup is paused at the start of its export phase, if the scenario asked for that pause.
     is_waiting: Cell<bool>,
     outcome: RefCell<Option<Result<BackupReport, BackupError>>>,
 }
@@ -59,7 +60,8 @@ impl Scene {
         swarm.ballast = 0;
         swarm.snapshot_entries = 0;
         let machines = ShardSettings { kind, ballast: 0, syncs: true, shares_store: false };
-        // With restores, the hosts serve backups, and no task takes any by itself.
+        // The `Restore` feature makes the hosts serve backup requests, without starting a task that takes backups by
+        // itself.
         let features = [Feature::Catalog, Feature::Restore].into_iter().collect();
         swarm.splits = Some(SplitPlan { features, ..SplitPlan::new(rng.fork(), machines) });
         let mut world = World::with(rng, swarm, Trace::default());
@@ -74,7 +76,7 @@ impl Scene {
             context.create(NewGroup::new(ROOT, MACHINE, HOSTS)).await;
         });
         [4, 8, LAST_KEY].into_iter().for_each(|key| scene.split(key));
-        // The catalog gets its three voters.
+        // Give the catalog time to grow to three voters.
         scene.pass(2 * SECOND);
         scene
     }
@@ -132,7 +134,8 @@ impl Scene {
         });
     }
 
-    /// Begins a backup. If it `waits`, it stops after its moment, before it exports the last shard.
+    /// Begins a backup. If `waits` is set, the backup pauses once it has pinned the groups' states, before it exports
+    /// the last shard.
     fn begin_backup(&mut self, host: HostId, waits: bool) -> Rc<Running> {
         let running = Rc::new(Running::default());
         let own = Rc::clone(&running);
@@ -165,7 +168,7 @@ impl Scene {
         running.outcome.take().expect("the backup's host runs")
     }
 
-    /// Waits for a complete backup of one moment, and returns the index at which it has `group`.
+    /// Waits for a complete and consistent backup, and returns the log index at which it exported `group`.
     #[track_caller]
     fn finish_backup(&mut self, running: &Rc<Running>, group: GroupId) -> Option<Index> {
         let manifest = self.outcome(running).expect("the backup succeeds").manifest;
@@ -235,17 +238,18 @@ fn at_each_step(mut prepare: impl FnMut(&mut Scene), mut disturb: impl FnMut(&mu
     }
 }
 
-/// The checker finds every key in exactly one export.
+/// A split races with each step of a backup. Every key must still be in exactly one export.
 pub fn a_split_at_any_step_leaves_one_moment() {
     at_each_step(|_| {}, |scene| scene.split(LAST_KEY + 2));
 }
 
-/// The backup ends complete and as one moment, whichever of its listings first shows the new group.
+/// The backup ends complete and consistent, no matter at which of its steps it first sees the new group.
 pub fn a_creation_at_any_step_leaves_one_moment() {
     at_each_step(|_| {}, |scene| scene.run(async |context| context.create(NewGroup::new(OTHER, LEDGER, HOSTS)).await));
 }
 
-/// A deletion after the moment revokes the group's pins, and the backup then takes a new moment.
+/// Deleting a group after the backup has pinned its state revokes those pins, and the backup then pins a new point in
+/// time.
 pub fn a_deletion_at_any_step_leaves_one_moment() {
     let create =
         |scene: &mut Scene| scene.run(async |context| context.create(NewGroup::new(OTHER, LEDGER, HOSTS)).await);
@@ -255,7 +259,7 @@ pub fn a_deletion_at_any_step_leaves_one_moment() {
     at_each_step(create, |scene| scene.run(delete));
 }
 
-/// Leaders are transferred, or a leader's host is killed.
+/// While a backup pauses writes, a group's leadership is transferred or its leader's host is killed.
 pub fn an_election_during_the_hold_leaves_one_moment() {
     for (seed, kind) in (0..).zip(KINDS.into_iter().cycle().take(6)) {
         let mut scene = Scene::start(seed, kind);
@@ -298,7 +302,7 @@ pub fn writes_resume_and_pins_expire_without_the_coordinator() {
     }
 }
 
-/// The export still has the keys of the child, which the backup therefore lacks.
+/// The parent is exported as it was before the split, with the child's keys, so the backup has no export of the child.
 pub fn a_split_after_the_pin_changes_no_export() {
     for kind in KINDS {
         let mut scene = Scene::start(1, kind);
@@ -310,14 +314,15 @@ pub fn a_split_after_the_pin_changes_no_export() {
     }
 }
 
-/// Another replica exports the same moment. A state machine without views has only one pin, so it needs a new moment.
+/// If a replica loses its pinned state, another replica exports the same point in time. A state machine without views
+/// is pinned on only one replica, so the backup must then pin a new point in time.
 pub fn an_install_or_a_restart_after_the_pin_leaves_one_moment() {
     for (seed, kind) in (0..).zip(KINDS.into_iter().cycle().take(6)) {
         let mut scene = Scene::start(seed, kind);
         let group = scene.last_shard();
         let backup = scene.begin_backup(BYSTANDER, true);
         let pinned = HOSTS.map(|host| scene.applied(host, group)).into_iter().max();
-        // One pin is left, and the leader's pin is asked last.
+        // Keep only the leader's pin, which the backup tries last.
         let survivor = leader(&scene.world, group);
         for victim in HOSTS.into_iter().filter(|host| *host != survivor) {
             if seed % 2 == 0 {
@@ -344,7 +349,7 @@ fn install(scene: &mut Scene, victim: HostId, group: GroupId) {
     scene.wait("the replica installs a snapshot", |_| installed.load(std::sync::atomic::Ordering::Relaxed) > 0);
 }
 
-/// The pins outlast their lease, because the coordinator's host renews it.
+/// The pinned states stay available for longer than one lease period, because the coordinator's host renews the lease.
 pub fn logs_are_compacted_during_slow_exports() {
     for kind in KINDS {
         let mut scene = Scene::start(2, kind);
@@ -365,7 +370,8 @@ pub fn logs_are_compacted_during_slow_exports() {
     }
 }
 
-/// The host reports the space first. Another replica then exports the same moment.
+/// A host that runs short of disk space drops its pins, and reports how much space they kept in use. Another replica
+/// then exports the same point in time.
 pub fn a_disk_that_runs_short_ends_its_pins() {
     let mut scene = Scene::start(3, OnDisk);
     let group = scene.last_shard();
@@ -381,7 +387,7 @@ pub fn a_disk_that_runs_short_ends_its_pins() {
     assert!(scene.finish_backup(&backup, group) <= pinned);
 }
 
-/// Each backup has its own holds and pins.
+/// Each backup pauses writes and pins the groups' states independently of the other.
 pub fn two_backups_at_once_are_each_one_moment() {
     for steps in 0..9 {
         let mut scene = Scene::start(steps, KINDS[steps as usize % KINDS.len()]);
@@ -394,7 +400,7 @@ pub fn two_backups_at_once_are_each_one_moment() {
     }
 }
 
-/// The refusal names the group.
+/// The backup fails without pausing writes, and its error names the group without a quorum.
 pub fn a_group_without_a_quorum_is_refused_before_any_write_waits() {
     let mut scene = Scene::start(4, Concurrent);
     let group = scene.last_shard();

@@ -26,7 +26,7 @@ const GROUP: GroupId = GroupId(9);
 const HOSTS: [u64; 5] = [1, 2, 3, 4, 5];
 const OLD: ReplicaId = ReplicaId(3);
 
-/// The leader and its followers each move in a fraction of a heartbeat interval.
+/// Moving the leader or a follower to another host takes only a fraction of a heartbeat interval.
 pub fn a_move_waits_for_no_heartbeat() {
     for seed in 0..3 {
         let mut scene = Scene::tuned(seed, |swarm| swarm.set_heartbeat(SECOND, 4));
@@ -108,7 +108,8 @@ pub fn of_two_movers_one_wins_unless_they_agree() {
     }
 }
 
-/// The mover dies after adding the new member. The target fetches its invitation, and the old replica deletes itself.
+/// The host that drives the move dies after adding the new member. The target host then fetches the invitation to start
+/// that member, and the old replica deletes itself.
 pub fn a_move_completes_without_its_mover() {
     for seed in 0..3 {
         let mut scene = Scene::with_group(seed, 3);
@@ -121,8 +122,8 @@ pub fn a_move_completes_without_its_mover() {
     }
 }
 
-/// While a replica is partitioned, it and all members that it knows are moved. No known member is left to send it a
-/// notice.
+/// While a replica is partitioned, it and all members that it knows are moved. No member that it knows is left to tell
+/// it of its removal.
 pub fn a_replica_whose_peers_have_all_moved_deletes_itself() {
     let mut scene = Scene::with_group(0, 3);
     scene.pass(5 * SECOND);
@@ -178,7 +179,8 @@ pub fn every_operation_resumes_after_a_power_loss() {
     }
 }
 
-/// The leaving replica leads or follows, and may see nothing of the swap but its removal notice.
+/// The replica that is being replaced is a leader or a follower, and may learn of the replacement only from its removal
+/// notice.
 pub fn a_replacement_requested_at_the_old_replica_succeeds() {
     for seed in 0..9 {
         let (mut scene, old) = (Scene::with_group(seed, 3), seed % 3 + 1);

@@ -1,6 +1,6 @@
 //! Scenarios for quiesced groups: they must wake when a host dies, a replica stops or a notice is lost.
 //!
-//! Random runs rarely stop a quiesced replica just when its notice is lost.
+//! Random runs rarely stop a quiesced replica just when the notice of that stop is lost on the network.
 
 use crate::swarm::Swarm;
 use crate::{Trace, World};
@@ -206,8 +206,8 @@ fn stop_without_notice(world: &mut World, host: HostId, group: GroupId) {
     world.around.network.mend();
 }
 
-/// A leader's replica stops on a live host and the notice is lost. The hashes in host heartbeats reveal it and wake no
-/// other group.
+/// A leader's replica stops on a live host and the notice is lost. The hashes in host heartbeats reveal the stop, and
+/// no other group wakes.
 pub fn a_lost_word_of_a_stopped_leader_is_found_by_the_beats() {
     for seed in 1..4 {
         let mut world = quiesced_world(seed);

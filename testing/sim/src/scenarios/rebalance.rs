@@ -93,7 +93,8 @@ pub fn a_decommission_overtakes_a_rebalance_that_fills_its_host() {
     }
 }
 
-/// Three hosts are decommissioned at once, though only two can be spared. Each first plan succeeds.
+/// Three hosts are decommissioned at once, though only two can be spared. Each decommission starts before the others
+/// have had an effect, so its first plan looks feasible.
 pub fn concurrent_decommissions_never_shrink_a_group() {
     for seed in 0..4 {
         let mut scene = Scene::new(seed);
@@ -125,8 +126,9 @@ pub fn a_host_is_decommissioned_while_all_hosts_drain() {
     }
 }
 
-/// A paused host keeps its connections and answers nothing. A caller loses one second once, whether or not it shares a
-/// group with that host. The caller loses only 200 ms if it has missed the host's heartbeats.
+/// A paused host keeps its connections and answers nothing. It delays a caller's first creation by one second, whether
+/// or not the caller shares a group with that host. The delay is only 200 ms if the caller has already noticed the
+/// missing heartbeats.
 pub fn a_paused_host_delays_a_creation_no_more_than_a_killed_one() {
     for (caller, absent, after, extra_ms) in
         [(1, 3, 0, 1300), (1, 3, 3 * SECOND, 300), (4, 3, 0, 1300), (1, 5, 0, 1300)]

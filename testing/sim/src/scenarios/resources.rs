@@ -8,7 +8,7 @@ use longboat_raft::GroupId;
 const SEGMENT_BYTES: u64 = MIB;
 const ENTRY_BYTES: u64 = MIB / 32;
 
-/// A single host, so that no leader transfer hides its state.
+/// A cluster of a single host, so that leadership cannot move away and hide that host's problems.
 fn single_host(seed: u64, groups: u64) -> Cluster {
     Cluster::start(seed, groups, |swarm| {
         swarm.hosts = 1;

@@ -1,4 +1,4 @@
-//! Scenarios with many groups: their cost follows the requests, and a failure does not amplify itself.
+//! Scenarios with many groups: their cost is proportional to their requests, and a failure does not cascade.
 
 use super::quiesce::{all_silent, core, leader_of, others, pass, until, write};
 use crate::swarm::Swarm;

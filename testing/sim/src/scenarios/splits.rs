@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const KINDS: [MachineKind; 3] = [Exclusive, Concurrent, OnDisk];
-/// Higher than the numbers that the workload draws.
+/// The child's group ID, which is higher than any ID that the workload generates.
 const CHILD: GroupId = GroupId(1_000_000);
 /// The first key that moves to the child.
 const KEY: u8 = 8;
@@ -344,7 +344,7 @@ pub fn a_split_completes_with_a_follower_that_needs_a_snapshot() {
     }
 }
 
-/// While one host has the child's only copy, its parent saves no snapshot, also after a restart.
+/// While only one host has the child's state, the parent on that host must not save a snapshot, even after a restart.
 pub fn a_parent_is_held_until_the_child_has_committed() {
     for kind in KINDS {
         let mut store = Store::start(6, kind);
@@ -478,7 +478,8 @@ pub fn a_retry_across_a_split_and_a_restart_is_applied_once() {
     }
 }
 
-/// A full disk refuses a split. A disk that fills after the commit delays only its own host's part.
+/// A split is refused while a member's disk is full. A disk that fills after the split has committed delays the split
+/// only on its own host.
 pub fn a_full_disk_delays_a_split_and_loses_nothing() {
     for kind in KINDS {
         let mut store = Store::start(10, kind);

@@ -135,9 +135,9 @@ pub struct Outcomes {
     pub foreign_hosts: u64,
     /// New clusters that were founded from a backup.
     pub foundings: u64,
-    /// Seats that hosts have got in groups that they start by hand.
+    /// Seats (permissions to create an initial member) that the catalog granted for groups started by hand.
     pub seats: u64,
-    /// Losses of directories whose hosts then ran their start-up code beside the other hosts.
+    /// Data directory wipes after which the wiped hosts ran their start-up code while the other hosts were up.
     pub wipes: u64,
     /// Groups that were restored from plain exports.
     pub restored_exports: u64,
@@ -186,7 +186,8 @@ pub struct Clients {
     waiting: BTreeMap<u64, Waiting>,
     next_request: u64,
     next_serial: u64,
-    /// `None` if the network reorders the frames of a lane, which no real transport may do.
+    /// The checker of proposal order. `None` if the network reorders the frames of a lane, which no real transport may
+    /// do.
     pub(crate) order: Option<ProposalOrder>,
     completed: Arc<Completed>,
     /// Writes from this serial number on show whether their group makes progress.

@@ -27,7 +27,8 @@ const TURN_NANOS: u64 = 20_000_000;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of groups with a consumer in one run.
 const GROUPS_MAX: usize = 3;
-/// Two lag bounds. A consumer exceeds the first bound during a fault, and never exceeds the second bound.
+/// The two limits on a cursor's lag, in bytes. A consumer can exceed the first during a fault, and never exceeds the
+/// second.
 const BOUNDS: [u64; 2] = [16 << 10, 128 << 20];
 
 impl Swarm {
@@ -177,7 +178,8 @@ impl Consumer {
                     (process.last, self.furthest) = (Some(index), self.furthest.max(index));
                 }
                 Err(StreamError::Timeout { .. }) => self.timeouts += 1,
-                // An acknowledgement of an earlier process was committed late.
+                // The cursor has jumped ahead, because an acknowledgement from an earlier consumer process was
+                // committed late.
                 Err(StreamError::Gap(Gap { resume: Some(resume), .. })) => {
                     self.check_cursor(resume.index)?;
                     process.last = None;
@@ -203,7 +205,8 @@ impl Consumer {
     }
 
     fn check_command(&self, oracle: &Oracle, last: Option<Index>, got: (Index, u64)) -> Result<(), Failure> {
-        // A new stream starts anywhere between the known acknowledgement and the furthest delivery.
+        // A new stream may start anywhere between the last position known to be acknowledged and the furthest position
+        // delivered.
         let after = last.unwrap_or(got.0.prev().min(self.furthest));
         let expected = oracle.next_command(self.group, after);
         if expected != Some(got) || (last.is_none() && Some(got.0) <= self.acked) {

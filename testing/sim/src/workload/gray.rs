@@ -29,7 +29,8 @@ const SERVE_TIMEOUTS: u64 = 10;
 const LEAVE_NANOS: u64 = 12 * SECOND;
 /// A calm period ends within this time. It allows for a snapshot transfer that is abandoned after 30 s.
 const RECOVER_NANOS: u64 = 90 * SECOND;
-/// A burst is this many commands of this size, on links of this rate. Its leader is paused after a part of its transit.
+/// A burst is this many commands of this size, on links of this rate. The leader is paused after `BURST_NANOS`, while
+/// the burst is still in transit.
 const BURST_COMMANDS: usize = 24;
 const BURST_COMMAND_BYTES: usize = 24 << 10;
 const BURST_BYTES_PER_S: u64 = 1 << 20;
@@ -87,7 +88,7 @@ impl Swarm {
             if hosts.len() == 4 {
                 hosts.remove(rng.below(4) as usize);
             }
-            // Never the first member, which may be the preferred leader.
+            // The witness is never the first member, because that member may be the preferred leader.
             if hosts.len() == 3 && rng.chance(400) {
                 swarm.witnesses.insert((group, *rng.pick(&hosts[1..])));
             }
@@ -125,7 +126,7 @@ impl World {
                 return;
             }
             if rng.chance(300) {
-                // The faults meet quiesced groups.
+                // Stay idle for long enough that the faults hit quiesced groups.
                 self.run_for(swarm.quiesce_after_nanos + swarm.election_timeout_nanos);
             }
             let group = rng.pick(&swarm.groups).0;
@@ -229,7 +230,8 @@ impl World {
                 (round_start, round) = (self.now(), round + 1);
                 self.clients.expect_progress();
             }
-            // Across a cut, a healthy voter may be out of the leader's reach.
+            // Require leaders to move only if no link is faulty, since a leader may be unable to reach a healthy voter
+            // across a cut link.
             let must_have_left = self.now().nanos_since(start) >= LEAVE_NANOS
                 && !is_over(self)
                 && faults.iter().all(|fault| fault.host().is_some());
@@ -253,7 +255,8 @@ fn others(swarm: &Swarm, host: HostId) -> Vec<HostId> {
     (1..=swarm.hosts).map(HostId).filter(|other| *other != host).collect()
 }
 
-/// Draws faults of any kind around `host`. Disks without latency get none: see [`Swarm::make_disks_prompt`].
+/// Draws gray faults of a random kind that involve `host`. Runs whose disks have no latency get no disk faults: see
+/// [`Swarm::make_disks_prompt`].
 pub(crate) fn draw_any_faults(rng: &mut Rng, host: HostId, swarm: &Swarm) -> Vec<GrayFault> {
     let kind = *if rng.chance(500) { rng.pick(&HOST_KINDS) } else { rng.pick(&OTHER_KINDS) };
     let is_of_disk = |fault: &GrayFault| matches!(fault, GrayFault::SlowDisk { .. } | GrayFault::HungDisk(_));
@@ -295,7 +298,8 @@ fn draw_faults(rng: &mut Rng, kind: Kind, host: HostId, swarm: &Swarm) -> Vec<Gr
         }
         Kind::Two => {
             let first = *rng.pick(&HOST_KINDS);
-            // Half of the hosts or more would be no exception.
+            // Only a cluster of five gets a second faulty host. In a smaller one, half of the hosts or more would be
+            // faulty, so they would not stand out from the rest.
             let second = if swarm.hosts == 5 && rng.chance(600) { *rng.pick(&HOST_KINDS) } else { Kind::OneLink };
             [draw_faults(rng, first, host, swarm), draw_faults(rng, second, peer, swarm)].concat()
         }

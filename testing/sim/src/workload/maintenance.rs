@@ -73,7 +73,7 @@ pub(crate) struct Exported {
     group: GroupId,
     index: Index,
     dir: PathBuf,
-    /// The last entry that it must hold.
+    /// The export must include the entries through this index.
     floor: Index,
 }
 

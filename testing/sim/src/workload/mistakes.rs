@@ -25,13 +25,13 @@ impl World {
     pub(crate) fn misplace_voter(&mut self, asked: HostId, shared: &Arc<GroupShared>, deadline: Time) {
         let members = shared.membership();
         let occupied: Vec<HostId> = members.voters.iter().filter_map(|voter| members.host_of(*voter)).collect();
-        // Only the production transport has addresses.
+        // A host can be unknown only with the production transport, since the simulated one has no address registry.
         let (host, after, why) = if self.around.swarm.streams.is_some() && self.operator.rng.chance(500) {
             (HostId(self.around.swarm.hosts + 1), None, "its host is unknown")
         } else if occupied.is_empty() {
             return;
         } else {
-            // Conditional, because the host may be free in a later membership.
+            // Make the change conditional on the current membership, because the host may have no voter in a later one.
             (*self.operator.rng.pick(&occupied), Some(members.change_id), "its host has another voter")
         };
         let replica = self.operator.next_replica();

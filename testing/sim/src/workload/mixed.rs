@@ -96,7 +96,8 @@ impl Feature {
         (Self::Rollbacks, "rollbacks", 400),
         (Self::FrontEnds, "front-ends", 500),
     ];
-    /// The later features are drawn from a copy of the generator, so that old seeds keep their configurations.
+    /// The number of features in the original list. Features added since are drawn from a copy of the random generator,
+    /// so that old seeds keep their configurations.
     const FIRST_COUNT: usize = 17;
 }
 
@@ -194,7 +195,7 @@ impl Swarm {
             self.faults.extend([FaultKind::Gray; 3]);
         }
         if features.has(Feature::BoundedReads) {
-            // The bound is measured on the host's clock.
+            // A read's staleness bound is measured on the host's clock, so a clock that is set back would break it.
             self.faults.retain(|kind| *kind != FaultKind::ClockBack);
         }
         if features.has(Feature::Recovery)

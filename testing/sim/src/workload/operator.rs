@@ -161,7 +161,6 @@ impl Operator {
     }
 }
 
-/// Whether the replica is a leader with uncommitted entries.
 impl World {
     /// The hosts on which a replica of the group is placed, running or not.
     pub(crate) fn hosts_of(&self, group: GroupId) -> Vec<HostId> {
@@ -267,7 +266,7 @@ impl World {
             }
             // The host is stopping: retry after it restarts.
             Some(Err(RequestError::Stopped)) | None => {}
-            // The replica never reached the store.
+            // The replica was never written to the host's store, so there is no data to remove.
             Some(Err(_)) => drop(self.hosts[at].replicas.remove(&group)),
         }
     }
@@ -280,8 +279,8 @@ impl World {
         for (group, _) in self.around.swarm.groups.clone() {
             let members = self.around.oracle.members(group);
             let asked = self.clients.asks(group) || self.is_lost(group);
-            // An addition may be in a leader's log, waiting for a quorum member to receive a snapshot. Without a leader
-            // it may be in any member's log, and commit after the next election.
+            // An uncommitted addition may still be in a leader's log, waiting for a quorum member to receive a
+            // snapshot. Without a leader it may be in any member's log, and commit after the next election.
             let cores = self.hosts.iter().filter_map(|h| h.incarnation.as_ref()?.core(group));
             let leaders =
                 Vec::from_iter(cores.filter(|it| members.contains(it.replica()) && it.role() == Role::Leader));

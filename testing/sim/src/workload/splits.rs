@@ -55,13 +55,13 @@ use std::task::{self, Waker};
 pub const FIRST_SEED: u64 = 2_000_000;
 /// One in this many seeds splits groups.
 pub const SEED_STRIDE: u64 = 4;
-/// From this seed on, seeds with `DELETION_REMAINDER` as their remainder also delete groups and use the engine's
-/// client.
+/// From this seed on, seeds that equal `DELETION_REMAINDER` modulo `SEED_STRIDE` also delete groups and use the
+/// engine's client.
 pub const FIRST_DELETION_SEED: u64 = 3_000_000;
 const DELETION_REMAINDER: u64 = 2;
-/// From `FIRST_DELETION_SEED` on, seeds with this remainder split groups too.
+/// From `FIRST_DELETION_SEED` on, seeds with this remainder modulo `SEED_STRIDE` split groups too.
 const SPLIT_REMAINDER: u64 = 1;
-/// From this seed on, seeds with `CATALOG_REMAINDER` as their remainder run the catalog and the controller.
+/// From this seed on, seeds that equal `CATALOG_REMAINDER` modulo `SEED_STRIDE` run the catalog and the controller.
 pub const FIRST_CATALOG_SEED: u64 = 4_000_000;
 const CATALOG_REMAINDER: u64 = 3;
 /// Among these seeds, the runs with a catalog also lose quorums, recover them, and back up the cluster.
@@ -95,11 +95,12 @@ pub struct SplitPlan {
     pub(crate) machines: ShardSettings,
     /// The mean time between the operator's requests; `None` if a scenario makes them.
     pub(crate) operate_every_nanos: Option<u64>,
-    /// A host that loses its directory just after so many splits have committed. Its replicas are repaired at the end.
+    /// A host that loses its directory, and the number of committed splits after which that happens. Its replicas are
+    /// repaired at the end.
     pub(crate) wipe: Option<(HostId, usize)>,
     /// Whether groups are deleted.
     pub(crate) deletes: bool,
-    /// What happens to a cluster with a catalog.
+    /// The scripted host failure, in a run that has a catalog.
     pub(crate) mishap: Option<Mishap>,
     pub(crate) features: Features,
     /// Whether the features were drawn freely, and the run consists of episodes.
@@ -157,11 +158,12 @@ impl Swarm {
         self.fault_every_nanos = rng.magnitude(200, 1_500) * MILLI;
         self.fault_lasts_nanos = rng.magnitude(200, 2_000) * MILLI;
         if deletes || has_catalog {
-            // Runs with deletions or a catalog bring their own faults, and several steps must succeed in a row.
+            // Runs with deletions or a catalog inject extra faults of their own, and need several steps to succeed in a
+            // row. So make random faults rarer and the run longer.
             (self.fault_nanos, self.fault_every_nanos) = (2 * self.fault_nanos, 3 * self.fault_every_nanos);
         }
         if has_catalog && turn.is_some() {
-            // The ordinary group only has to stay available.
+            // Send the ordinary group few requests, since it only has to show that it stays available.
             self.request_every_nanos = self.request_every_nanos.max(100 * MILLI);
         }
         if matches!(mishap, Some(Mishap::LostQuorum | Mishap::Reimport)) {
@@ -184,7 +186,7 @@ impl Swarm {
         if let Some((wiped, _)) = wipe {
             self.groups[0].1 = (1..=self.hosts).map(HostId).filter(|host| *host != wiped).collect();
         }
-        // A recovery may lose the writes that a backup is checked for.
+        // Take no backups in runs with a lost quorum, since the recovery may lose writes that the backup check expects.
         let backs_up = turn.is_some() && mishap.is_some_and(|mishap| mishap != Mishap::LostQuorum);
         let features = [
             (Feature::Snapshots, true),
@@ -296,7 +298,7 @@ impl Splits {
         let mut waker = task::Context::from_waker(Waker::noop());
         let mut is_pending = |task: &mut Task| task.as_mut().poll(&mut waker).is_pending();
         self.tasks.retain_mut(&mut is_pending);
-        // A spawned task begins at the moment of its spawning.
+        // Poll newly spawned tasks now, so that they start at the simulated time at which they were spawned.
         while let Some(mut task) = self.context.take_spawned() {
             if is_pending(&mut task) {
                 self.tasks.push(task);
@@ -382,7 +384,8 @@ impl World {
         self.say(|_| format!("host {id}: its directory is lost"));
         self.stop(id, false, 100 * MILLI);
         let at = id.0 as usize - 1;
-        // A mixed run wipes a host several times, and no store's ID may return.
+        // A mixed run may wipe a host several times, so rotate the seed too: inverting it twice would repeat an earlier
+        // store ID.
         let is_mixed = self.splits.as_ref().is_some_and(|splits| splits.context.is_mixed);
         let seed = !self.hosts[at].store_seed().rotate_left(is_mixed.into());
         self.hosts[at].wipe(seed, false);

@@ -6,7 +6,7 @@ use longboat_raft::{GroupId, HostId, Time};
 
 /// After all faults healed, every group acknowledges a write within this time, in nanoseconds.
 const PROGRESS_NANOS: u64 = 10_000_000_000;
-/// The limit `PROGRESS_NANOS`, in election timeouts. The longer of the two limits applies.
+/// The time limit for progress, as a number of election timeouts. It replaces `PROGRESS_NANOS` if it is longer.
 const PROGRESS_ELECTIONS: u64 = 25;
 /// After all faults healed, all replicas are equal within this time, in nanoseconds. It allows for the 30 s after which
 /// a sender abandons a snapshot transfer whose last messages were lost.
@@ -117,7 +117,8 @@ impl World {
     /// `POLL_NANOS`.
     fn poll_until(&mut self, by: Time, holds: impl Fn(&Self) -> bool) -> bool {
         let mut next_poll = self.now();
-        // Each run begins with a rescan, since `holds` may have notified workers.
+        // Each call of `run_until` begins by rescanning the workers, which is needed because `holds` may have notified
+        // some.
         while self.run_until(by, |w| w.now() >= next_poll) {
             if holds(self) {
                 return true;

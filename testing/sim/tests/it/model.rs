@@ -29,7 +29,7 @@ fn two_searches_visit_the_same_states() {
     assert_eq!(counts(&a), counts(&b));
 }
 
-/// `longboat-sim model` checks the larger configurations too.
+/// Checks only the smaller configurations. `longboat-sim model` checks the larger ones too.
 #[test]
 fn the_split_protocol_is_safe_and_completes() {
     for name in ["in-memory", "witness", "used-id", "old-tombstone", "other-store", "refused", "sessions", "in-place"] {
@@ -48,7 +48,7 @@ fn every_rule_of_the_split_protocol_is_needed() {
     }
 }
 
-/// `longboat-sim model` checks the larger configurations too.
+/// Checks only the smaller configurations. `longboat-sim model` checks the larger ones too.
 #[test]
 fn the_merge_protocol_is_safe_and_settles() {
     let faults = ["recovery", "recover-both", "forgotten", "silent-hosts", "restore-child", "fill-ancestor"];
@@ -68,7 +68,7 @@ fn every_rule_of_the_merge_protocol_is_needed() {
     }
 }
 
-/// `longboat-sim model` checks the larger configurations too.
+/// Checks only the smaller configurations. `longboat-sim model` checks the larger ones too.
 #[test]
 fn transactions_are_strictly_serializable_and_settle() {
     for name in ["outcomes", "audit", "skew", "phantom", "reshape", "recovery", "lease", "fencing"] {

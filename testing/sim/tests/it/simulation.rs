@@ -68,20 +68,21 @@ seed_tests! {
     a_creation_that_names_a_retired_host_is_given_up: [5_001_439],
     /// Leaders stayed on a host with a stuck apply worker, and on a host with a slow disk.
     leaders_leave_a_stuck_or_slow_host: [6_000_014, 6_000_017],
-    /// A leader was handed back to a host whose disk was slow, but not yet judged so.
+    /// Leadership was transferred back to a host whose disk was slow, but had not yet been classified as slow.
     no_automatic_transfer_goes_to_a_disk_that_looks_slow: [7_001_418, 7_001_750],
-    /// A candidate with a hung disk entered further terms. Its late vote requests deposed the next leader.
+    /// A candidate with a hung disk kept raising its term. Its delayed vote requests then deposed the next leader.
     a_candidate_with_a_hung_disk_deposes_no_leader: [7_000_602],
-    /// The quorum needed a leader's slow disk, which took 5 s to be judged so.
+    /// A leader's slow disk was needed for the quorum, and it took 5 s to be classified as slow.
     a_slow_disk_is_judged_from_its_first_slow_sync: [7_101_794],
-    /// Leaders were handed to a replica that heard a quorum, but whose own messages were lost.
+    /// Leadership was transferred to a replica that received messages from a quorum, but whose own messages were lost.
     a_target_that_no_quorum_hears_declines: [7_101_214],
-    /// A slow disk released a vote together with the voter's own request for the next term.
+    /// A slow disk delayed a replica's vote, so that it was sent together with that replica's own vote request for the
+    /// next term.
     a_replica_whose_vote_is_not_durable_does_not_campaign: [7_200_374],
     /// The simulator gave every key to a witness of the root, and to a replica that never started.
     only_the_first_command_claims_keys_in_a_shared_store: [5_200_180, 5_300_004],
-    /// Two of three initial members started from a message for a group that their hosts did not have, and waited for a
-    /// snapshot of a group with no commit.
+    /// Two of three initial members were started because a message arrived for a group that their hosts did not have
+    /// yet. They then waited for a snapshot, although the group had committed nothing.
     an_interrupted_creation_with_a_first_command_completes: [5_200_085],
     /// A host deleted its replica of a rebuilt catalog, because it still had the record of the former catalog.
     a_catalog_that_a_host_has_not_heard_of_is_not_obsolete: [5_500_171],
@@ -97,7 +98,8 @@ seed_tests! {
     /// The journal could not release its oldest segment: it asked a replica that had just been unloaded to rewrite its
     /// hard state and log tail.
     replica_that_stops_before_a_requested_rewrite_pins_no_segment: [1401],
-    /// In these runs the deleting host reaches only a replica whose members have all moved away.
+    /// In these runs, the deleting host reaches only a stale replica, and every member that this replica knows has
+    /// moved away.
     no_write_succeeds_after_a_deletion_that_met_a_stale_replica: [3_000_006, 3_000_010, 3_000_062],
     /// Without pre-vote and check-quorum, a replica campaigns among removed members, in terms that its leader never
     /// hears of.
@@ -106,9 +108,9 @@ seed_tests! {
     snapshot_resolves_proposals_of_earlier_terms: [3739],
     /// A pin reported entries as retained while a leader's snapshot was replacing them.
     a_pin_is_void_as_soon_as_a_snapshot_replaces_the_log: [4951],
-    /// The simulator reported this refusal as a violation.
+    /// The simulator wrongly reported the host's refusal to open as a violation.
     host_with_an_unreadable_segment_header_refuses_to_open_and_retries: [6610],
-    /// The simulator opened the export for writing.
+    /// The simulator opened an export for writing, which fails on a read-only disk.
     export_is_readable_after_the_disk_becomes_read_only: [8313],
     /// Frames in flight from an incarnation on a lost store were treated as the newest, because the host's clock had
     /// been set back in between.
@@ -117,19 +119,20 @@ seed_tests! {
     a_refused_replacement_is_retried_after_a_pause: [102_939],
     /// Elections in 181 groups fill hundreds of tiny segments, and proposals wait for their checkpoint.
     writes_resume_once_a_long_journal_backlog_is_checkpointed: [100_985],
-    /// The host is idle meanwhile, because it refuses proposals until it has a spare segment.
+    /// After the failed preallocation the host is idle, because it refuses proposals until it has a spare segment.
     writes_resume_soon_after_a_failed_preallocation: [220_368],
-    /// The uncommitted tails of 116 groups pin a journal of 256 KiB.
+    /// The uncommitted log tails of 116 groups keep the segments of a 256 KiB journal from being freed.
     rewrites_of_pinning_tails_leave_the_disk_to_elections: [1_001_918],
     /// The clock is set back by 27 s within 14 s.
     healing_restarts_a_clock_that_stands_still: [1_004_318],
-    /// The change puts a second voter on a host, and reaches a new leader that is draining.
+    /// A membership change that puts a second voter on a host reaches a new leader, which defers it while it transfers
+    /// its leadership away for a drain.
     a_change_held_during_a_transfer_is_checked_when_it_is_released: [1_007_416],
     /// The leader's snapshot arrives just after the child of a split has started from its own snapshot.
     replica_started_from_a_snapshot_acknowledges_it_only_once_it_is_durable: [2_000_216],
     /// The late messages are an append of an older term, an empty append, a vote response and a snapshot.
     a_delegated_follower_that_a_late_message_wakes_quiesces_again: [210_404, 211_752, 211_820, 212_387],
-    /// Without pre-vote, the replica's campaigns would have revealed the term.
+    /// Without pre-vote, the replica's campaigns would have told the leader of the later term.
     replica_without_state_reports_a_later_term_to_its_leader: [8076],
 }
 
@@ -147,14 +150,14 @@ fn a_cluster_recovers_from_a_lost_quorum_and_its_report_is_true() {
     assert!([5_000_015, 5_000_027, 5_000_147, 5_000_183].map(recoveries).iter().any(|groups| *groups > 1));
 }
 
-/// The catalog loses its quorum, is rebuilt, and meets the restore of a deleted group.
+/// The catalog loses its quorum, is rebuilt, and takes part in the restore of a deleted group.
 #[test]
 fn a_cluster_is_backed_up_beside_the_races_of_its_catalog() {
     let exports = |seed| expect_pass(run(seed, Trace::default()), "").counts.outcomes.exports;
     assert!([5_000_007, 5_000_011, 5_000_019].map(exports).iter().any(|exports| *exports > 0));
 }
 
-/// An episode that never took place would pass every check.
+/// Also requires each kind of episode to occur, since one that never took place would pass every check.
 #[test]
 fn mixed_runs_restore_recover_and_serve_through_outages_deterministically() {
     let mut missing: Vec<fn(&Outcomes) -> u64> = vec![|o| o.recoveries, |o| o.outages, |o| o.online_restores];

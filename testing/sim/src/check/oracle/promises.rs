@@ -49,7 +49,8 @@ impl Group {
                 if hard.term < message.term || last.index < *matched {
                     return early("an acknowledgement");
                 }
-                // The durable log may reach the acknowledged index only through entries that a pending write replaces.
+                // The durable log may be long enough only because it still has old entries that a pending write will
+                // overwrite.
                 match shadow.replaced_by(*matched, message.term) {
                     Some(place) => early(&format!("an acknowledgement that rests on {place:?},")),
                     None => Ok(()),

@@ -1,5 +1,5 @@
-//! Checks that a backup is one moment. If the backup lacks a write, it must have no write that began after the missing
-//! write was applied.
+//! Checks that a backup reflects a single point in time. If the backup lacks a write, it must have no write that began
+//! after the missing write was applied.
 
 use super::{Lengths, SplitOracle};
 use crate::machines::shard::ROOT;
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub(super) struct Serials {
     drawn: AtomicU64,
-    /// The last number that had been drawn when each write was first applied.
+    /// For each write's serial number, the latest serial number that had been issued when the write was first applied.
     applied_after: Mutex<BTreeMap<u64, u64>>,
 }
 

@@ -1,9 +1,9 @@
-//! Follows the sharded store through a recovery from a lost quorum, which cuts histories short.
+//! Follows the sharded store through a recovery from a lost quorum, which may discard the latest writes of a group.
 //!
-//! During a recovery the reference history follows the replicas, and the requests that began since the loss are checked
-//! against it as always: they saw only what survivors have. Afterwards it is compared with what was acknowledged
-//! before. No key has two owners, and a key lacks a write, or was read without it, only if the recovery has said so of
-//! its group.
+//! During a recovery, the reference history is updated to match what the surviving replicas apply. Requests that began
+//! after the hosts were lost saw only the survivors' data, so they are checked as usual. After the recovery, the
+//! history is compared with the writes acknowledged before the loss. No key may have two owners. A key may lack such a
+//! write, or have been read without it, only if the recovery reported that its group may have lost writes.
 
 use super::{Deletion, Key, Lengths, SplitOracle, State};
 use crate::machines::shard::{Append, ROOT};
@@ -27,7 +27,8 @@ struct Promised {
     /// since.
     floor: u64,
     was_shorter: bool,
-    /// The operator deletes the key's owner. An ancestor may then bring back an earlier version of the list.
+    /// Set if the operator deletes the group that owns the key. Recovering an ancestor group may then bring back an
+    /// earlier version of the key's list.
     is_forfeited: bool,
 }
 
@@ -51,8 +52,8 @@ impl State {
         self.recovery.as_ref().is_some_and(|recovery| recovery.keys[usize::from(key)].is_forfeited)
     }
 
-    /// Begins an era in which exactly the groups in `lengths` exist, with those lists. `is_undone` says whether a
-    /// parent no longer knows of its split of a child.
+    /// Resets the reference history after a restore or recovery, so that exactly the groups in `lengths` exist, with
+    /// lists of those lengths. `is_undone` says whether a parent has lost its record of splitting off a child.
     pub(super) fn continue_from(&mut self, lengths: &Lengths, is_undone: impl Fn(GroupId, GroupId, Index) -> bool) {
         // If no group has a key any more, the key's writes need not be kept.
         self.keys.iter_mut().for_each(|key| key.floor = 0);
@@ -96,7 +97,7 @@ impl SplitOracle {
         });
     }
 
-    /// Call this once the lost hosts are down.
+    /// Begins to track a recovery from the loss of the `lost` hosts. Call this once those hosts are down.
     pub(crate) fn begin_recovery(&self, lost: BTreeSet<HostId>) {
         let mut state = self.state.lock();
         let promise = |key: &mut Key| {
@@ -105,7 +106,8 @@ impl SplitOracle {
             Promised { owner: key.owner, writes, floor, was_shorter: false, is_forfeited: false }
         };
         state.recovery = Some(Recovery { lost, keys: state.keys.iter_mut().map(promise).collect() });
-        // A survivor's log may still have an entry that the lost hosts had replaced.
+        // A write that was reported as not applied may now be applied after all: a survivor's log may still have its
+        // entry, which the lost hosts had overwritten.
         state.unapplied.clear();
         state.era += 1;
     }
@@ -140,7 +142,8 @@ impl SplitOracle {
             found.iter_mut().flat_map(|(group, keys)| keys.iter_mut().map(move |key| (*group, key)))
         {
             let at = usize::from(*key);
-            // A later write has already removed the lost end of the list.
+            // The key was written after `lasts` was taken. That write has already dropped the lost writes from the
+            // reference list, so use that list's length.
             if lasts_now[at] != lasts[at] {
                 *len = state.keys[at].list.len() as u64;
             }
@@ -181,7 +184,8 @@ mod tests {
     use super::*;
     use crate::machines::shard::KEYS;
 
-    /// The verdict on a root that had one acknowledged write of key 0, and has `len` after `during` and a recovery.
+    /// Runs the final check on a root group whose key 0 had one acknowledged write, and has `len` writes after a
+    /// recovery in which `during` ran.
     fn verdict(during: impl FnOnce(&SplitOracle), len: u64, impaired: &[GroupId]) -> Result<(), String> {
         let oracle = SplitOracle::new(Default::default());
         acknowledge(&oracle, 1, 1);

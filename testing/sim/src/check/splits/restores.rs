@@ -31,7 +31,7 @@ impl SplitOracle {
         Checkpoint { state: self.state.lock().clone(), lengths, exported }
     }
 
-    /// Begins the checks of Raft's invariants anew, without the groups that a new cluster restores from this backup.
+    /// Resets the Raft checks for a new cluster, and exempts the groups that the cluster restores from a backup.
     pub(crate) fn begin_anew(&self, restored: impl IntoIterator<Item = GroupId>) {
         self.oracle.begin_anew();
         restored.into_iter().for_each(|group| self.oracle.exempt(group));
@@ -54,8 +54,9 @@ impl SplitOracle {
         state.is_restoring = true;
     }
 
-    /// The owners of the keys that a group has in a backup: itself and its later descendants. `None` if a recovery has
-    /// since undone a split that the backup has, so that the group would no longer fit between the others.
+    /// The groups that now own the keys that `group` has in `backup`: the group itself and the descendants split off
+    /// since. `None` if a recovery has since undone a split that the backup includes, so that the group's key range
+    /// would no longer fit between its neighbours.
     pub(crate) fn heirs(&self, backup: &Checkpoint, group: GroupId) -> Option<BTreeSet<GroupId>> {
         let (keys, state) = (backup.lengths.get(&group)?, self.state.lock());
         let heirs = BTreeSet::from_iter(keys.keys().map(|key| state.keys[usize::from(*key)].owner));
@@ -68,7 +69,8 @@ impl SplitOracle {
         fits.then_some(heirs)
     }
 
-    /// Continues the history of a group's keys from a backup. No replica of their [heirs](Self::heirs) may be left.
+    /// Resets the reference history of a group's keys to their state in `backup`. All replicas of the keys' [current
+    /// owners](Self::heirs) must already be deleted.
     pub(crate) fn begin_restore(&self, backup: &Checkpoint, group: GroupId) {
         self.oracle.exempt(group);
         let state = &mut *self.state.lock();

@@ -44,7 +44,8 @@ impl Endpoint {
         }
     }
 
-    /// The history that the endpoint names in a handshake. `None` if the endpoint refuses clients or does not answer.
+    /// The cluster identity that the endpoint presents in a handshake. `None` if the endpoint refuses clients or does
+    /// not answer.
     pub(super) fn welcome(&self) -> Option<Identity> {
         Identity::of(&self.node).filter(|_| !self.is_suspended)
     }

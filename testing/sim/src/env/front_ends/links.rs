@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A direction takes no more frames while it holds this many.
+/// One direction of a connection refuses further frames while this many are queued in it.
 const FRAMES_MAX: usize = 64;
 
 /// One direction of a connection.
@@ -48,7 +48,8 @@ impl SimLinks {
         Arc::new(Self { clock: Arc::clone(clock), links: Mutex::default(), events: Mutex::default() })
     }
 
-    /// Connects to `other`, which this side calls `peer`, and which calls this side `own`.
+    /// Connects this side to `other`. This side knows the other by the ID `peer`, and the other knows this side by the
+    /// ID `own`.
     pub(super) fn connect(&self, own: HostId, other: &Self, peer: HostId) {
         let (there, back) = (Arc::default(), Arc::default());
         self.add(peer, Link { incoming: Arc::clone(&back), outgoing: Arc::clone(&there) });

@@ -1,5 +1,5 @@
-//! One front end, from its start to its end. All its code is the product's, except its dialling and its schedule of
-//! listings.
+//! One front end process. It runs production code, except for making connections and for deciding when to fetch the
+//! list of hosts.
 
 use super::endpoint::Endpoint;
 use super::links::SimLinks;
@@ -16,11 +16,12 @@ use std::time::Duration;
 
 const MILLI: u64 = 1_000_000;
 const DRIFT_PPM_MAX: u64 = 50_000;
-/// The mean times between two attempts to connect, and between two listings.
+/// The mean times between two attempts to connect, and between two requests for the list of hosts.
 const DIAL_NANOS: u64 = 100 * MILLI;
 const LIST_NANOS: u64 = 1_000 * MILLI;
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The operator restarts a front end after this many handshakes with hosts of another history, as the guide says.
+/// The operator restarts a front end after it has refused this many handshakes because the host presented a different
+/// cluster identity, as the guide advises.
 const REFUSALS_MAX: u32 = 30;
 
 struct SimRoster {
@@ -49,7 +50,8 @@ impl Process {
         Self { client, roster, calls, dial_at: Time::ZERO, list_at: Time::ZERO, refusals: 0 }
     }
 
-    /// The front end's client, once opening the connection would have returned.
+    /// The front end's client, or `None` until the first list of hosts has arrived, which a real connect call waits
+    /// for.
     pub(super) fn client(&self) -> Option<Arc<ExternalClient>> {
         self.roster.view.has_listing().then(|| Arc::clone(&self.client))
     }

@@ -18,7 +18,7 @@ const BLOCKED_NANOS_MAX: u64 = 16 * BLOCKED_NANOS;
 /// The delay before the log writer polls a write that should have completed, in nanoseconds.
 const REPOLL_NANOS: u64 = 5_000;
 
-/// Rounds in 1,000 after which a thread is descheduled, in runs that do that.
+/// In runs that deschedule threads, how many of 1,000 rounds end with the thread being descheduled.
 const DESCHEDULE_PERMILLE: u32 = 500;
 /// The longest that a job waits for a thread of a busy pool.
 const QUEUED_NANOS_MAX: u64 = 2_500_000_000;
@@ -269,7 +269,8 @@ impl Incarnation {
         if !work.again {
             return work;
         }
-        // An operation that has already completed belongs to a job, or this round would have seen it.
+        // Wait for the next future completion. A disk operation that has already completed must belong to a job, since
+        // the writer's round would have collected its own.
         let in_flight = self.disk.next_completion_after(now).map_or(0, |completes| completes.nanos_since(now));
         let completes = here.plus_nanos(in_flight.max(REPOLL_NANOS));
         let next = work.next.filter(|t| *t > here).map_or(completes, |t| t.min(completes));

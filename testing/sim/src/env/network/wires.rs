@@ -146,7 +146,7 @@ impl Net {
         for end in ends {
             if power {
                 let one = self.end_mut(end).expect("just seen");
-                // Otherwise the host's next process would get events for this end forever.
+                // Stop watching this end, or the host's next process would get events for it forever.
                 (one.gone, one.watched) = (true, None);
                 if one.unread > 0 {
                     self.dispatch(now, end, Packet::Bytes { bytes: Vec::new(), is_cut: false }, 0);

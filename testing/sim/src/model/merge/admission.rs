@@ -8,7 +8,7 @@ use super::{Rule, Rules};
 pub(super) struct Manifest {
     /// A bit for each group that the backup has.
     listed: u8,
-    /// Group IDs that had been used.
+    /// The number of group IDs in use when the backup was taken.
     groups: u8,
     /// The number of recoveries and restores before the backup.
     epoch: u8,
@@ -49,7 +49,8 @@ impl Census<'_> {
     pub(super) fn decide(&self, restored: usize, export: &Range, manifest: Manifest) -> Admission {
         let ranges = || self.ranges.iter().enumerate().filter_map(|(group, range)| Some((group, range.as_ref()?)));
         let is_free = |key: u8| !ranges().any(|(_, range)| range.claims() && range.has(key));
-        // The restored range yields all keys from the first key that has an owner.
+        // The restored range would give up its keys from the first one that already has an owner, so it would end
+        // there.
         let end = export.keys().find(|key| !is_free(*key)).unwrap_or(export.end);
         let is_in_one_gap = end > export.start && !(end..export.end).any(is_free);
         let is_later = |other: &Range| other.version.generation > export.version.generation;

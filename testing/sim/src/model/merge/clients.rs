@@ -11,7 +11,7 @@ use super::{Rule, Rules};
 use crate::model::search::Model;
 
 const INCREMENTS: usize = 2;
-/// Sequence numbers that the writer has in each group.
+/// How many session sequence numbers the writer may use in each group.
 const SEQUENCES: usize = 3;
 const TARGET: usize = 0;
 const SOURCE: usize = 1;
@@ -20,7 +20,7 @@ const SOURCE: usize = 1;
 pub(super) struct State {
     groups: [Group; 2],
     phase: Phase,
-    /// The source's leader has published the commit of Freeze, and has yet to apply it.
+    /// The source's leader knows that Freeze is committed, but has not applied it yet.
     is_leader_behind: bool,
     /// What the driver has read from the source.
     rows: Option<[u8; INCREMENTS]>,

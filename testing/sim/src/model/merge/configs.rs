@@ -51,23 +51,23 @@ const PAIR: Setting = Setting {
     has_backup: false,
     history: &[],
 };
-/// Three ranges, and two attempts.
+/// Three ranges, and two merge attempts.
 const ROW: Setting = Setting { starts: &[0, 1, 2], merges: 2, ..PAIR };
-/// Two ranges, two attempts and a split.
+/// Two ranges, two merge attempts and a split.
 const RESPLIT: Setting = Setting { merges: 2, splits: 1, ..PAIR };
-/// Two ranges, an attempt, a split, and three losses, recoveries or online restores.
+/// Two ranges, one merge attempt, one split, and three losses, recoveries or online restores.
 const RESTORE: Setting = Setting { splits: 1, recoveries: 3, has_admission: true, ..PAIR };
 
-/// The middle range has aborted a merge, and its survivor has not seen that.
+/// The middle range has aborted a merge, but the replica that will survive the recovery has not seen the abort.
 const LOST_ABORT: &[Action] =
     &[Plan(1), Apply(0, Reserve), Apply(0, Freeze), Lag(1), Apply(0, Abort), Apply(0, Thaw), Apply(0, FinishAbort)];
-/// The target's survivor has not seen the decision.
+/// The target's replica that will survive the recovery has not seen the decision to commit or abort.
 const LOST_DECISION: &[Action] = &[Plan(0), Apply(0, Reserve), Apply(0, Freeze), Lag(0)];
-/// The source's survivor has not seen Freeze.
+/// The source's replica that will survive the recovery has not seen Freeze.
 const LOST_FREEZE: &[Action] = &[Plan(0), Apply(0, Reserve), Lag(1), Apply(0, Freeze)];
-/// The source has passed a check.
+/// The source has been recovered once, and has passed its ownership check.
 const RECOVERED: &[Action] = &[Lag(1), Recover(1, Tail::Empty), Check(1), Obey(1)];
-/// The middle range has forgotten a merge, whose Freeze is late.
+/// A recovery has made the middle range forget a merge, and that merge's Freeze has arrived afterwards.
 const FORGOTTEN: &[Action] =
     &[Plan(1), Apply(0, Reserve), Lag(1), Recover(1, Tail::Empty), Check(1), Obey(1), Apply(0, Freeze)];
 /// One range is left, whose tenure a recovery and a merge have raised.
@@ -86,12 +86,13 @@ const HIGH_TENURE: &[Action] = &[
     Obey(1),
     Delete(1),
 ];
-/// A backup has the child, whose parent's survivor has missed their split.
+/// The child is lost but is in a backup, and the parent's replica that will survive the recovery has missed their
+/// split.
 const LOST_CHILD: &[Action] = &[Lag(0), Split(0, 1), Lag(1), Lose(1)];
-/// The source's survivor has missed a whole merge.
+/// The source's replica that will survive the recovery has missed a whole merge.
 const MISSED_MERGE: &[Action] =
     &[Lag(1), Plan(0), Apply(0, Reserve), Apply(0, Freeze), Apply(0, Commit), Apply(0, Retire), Apply(0, FinishCommit)];
-/// The target's survivor has missed a whole merge, and a split at the old boundary.
+/// The target's replica that will survive the recovery has missed a whole merge, and a split at the old boundary.
 const MISSED_RESPLIT: &[Action] = &[
     Lag(0),
     Plan(0),

@@ -1,18 +1,19 @@
 //! The model of a key space whose ranges merge, split, and are recovered, backed up and restored.
 //!
-//! Each group is one copy of its state, so a leader change or a move is no event. A command that any driver could have
-//! sent may arrive at any later time, any number of times. That stands for any number of drivers. The catalog's lock
-//! excludes nothing, as if it always lapsed.
+//! Each group is modelled as a single copy of its state, so leader changes and replica moves are not modelled. A
+//! command that any driver could have sent may arrive at any later time, any number of times, which models any number
+//! of drivers. The catalog's lock is ignored, as if it always expired.
 //!
 //! A recovery returns a group to any earlier state, and may replay commands that never committed. A group may also be
-//! lost, and then be restored with any earlier state, or replaced by `fill_gaps`. A range acknowledges a write to a key
-//! whenever it begins to serve it.
+//! lost, and then be restored with any earlier state, or replaced by `fill_gaps`. Whenever a range begins to serve a
+//! key, the model makes one acknowledged write to that key.
 //!
 //! Invariants:
 //! - At most one group serves a key. It has the last acknowledged write or, if a recovery has destroyed that, the
 //!   newest copy that was left or has been restored since.
-//! - The mere loss of a group brings no older rows into service, even after an earlier recovery has ended.
-//! - An online restore that succeeds leaves no older rows in service than its export has.
+//! - Losing a group, with no other fault, never makes a range serve older rows, even after an earlier recovery has
+//!   ended.
+//! - After a successful online restore, no range serves rows that are older than those of the restored export.
 //! - A complete backup has every key, with the writes from before it began.
 
 mod operator;
@@ -26,7 +27,7 @@ use crate::model::search::Model;
 
 const GROUPS: usize = 4;
 const MERGES: usize = 2;
-/// No run within the budgets gets here, unless commands undo each other for ever.
+/// No run within the budgets reaches this generation, unless commands undo each other for ever.
 const GENERATION_MAX: u8 = 32;
 
 type Ranges = [Option<Range>; GROUPS];
@@ -41,7 +42,7 @@ pub(super) struct Setting {
     pub(super) recoveries: u8,
     /// The empty ranges that an operator may create. Without any, gaps remain.
     pub(super) fillers: u8,
-    /// A frozen range may doubt even though its target remembers the merge.
+    /// A frozen range may time out and send Doubt, even though its target remembers the merge.
     pub(super) has_timeouts: bool,
     /// The catalog learns of a child late, and a check may get no answer from its hosts.
     pub(super) has_silent_hosts: bool,
@@ -55,7 +56,7 @@ pub(super) struct Setting {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct State {
     ranges: Ranges,
-    /// Group IDs that have been used.
+    /// The number of group IDs used so far.
     groups: u8,
     /// For each group, a bit for each of its children.
     children: [u8; GROUPS],
@@ -68,11 +69,12 @@ pub(super) struct State {
     deletions: [u8; GROUPS],
     /// For each group, the replica that a recovery will choose.
     survivors: [Option<Range>; GROUPS],
-    /// For each survivor, the manifest of a backup of that moment. It is kept only for `has_admission`.
+    /// For each survivor, the manifest of a backup taken when that replica began to lag. Tracked only if
+    /// `has_admission` is set.
     manifests: [Option<Manifest>; GROUPS],
-    /// For each group, the epoch of its last recovery or restore. It is kept only for `has_admission`.
+    /// For each group, the epoch of its last recovery or restore. Tracked only if `has_admission` is set.
     epochs: [u8; GROUPS],
-    /// A bit for each group that is lost. It is kept only for `has_admission`.
+    /// A bit for each group that is lost. Tracked only if `has_admission` is set.
     lost: u8,
     /// Recoveries and restores so far.
     epoch: u8,
@@ -92,7 +94,7 @@ pub(super) struct State {
     backup: Option<Backup>,
     /// The last write of each key.
     written: Rows,
-    /// For each key, bit n is set if a range has served it without write n. It is kept only for `has_admission`.
+    /// For each key, bit n is set if a range has served it without write n. Tracked only if `has_admission` is set.
     undone: [u16; KEYS],
     /// The oldest copy of each key that may be served.
     required: Rows,
@@ -110,9 +112,10 @@ struct Attempt {
 struct Proposal {
     verdict: Verdict,
     version: Version,
-    /// How many of its last keys have yet to be seen in service, before a Seal is sent.
+    /// For a Seal: how many keys at the end of the range must still be seen served by other ranges before it is sent.
     unconfirmed: u8,
-    /// What it discards counts as lost by that recovery, which could as well have come after it.
+    /// A recovery has happened since this verdict was proposed. Writes that the verdict discards count as lost by that
+    /// recovery, since the verdict could equally have been applied first.
     predates_recovery: bool,
 }
 
@@ -141,7 +144,7 @@ pub(super) enum Action {
     Confirm(usize),
     ReadEarly(usize),
     Check(usize),
-    /// Only the catalog and the parents name groups.
+    /// A check in which no host answers, so that it learns of groups only from the catalog and from their parents.
     CheckInSilence(usize),
     Obey(usize),
     Delete(usize),
@@ -478,7 +481,7 @@ impl Model for Groups {
             let is_outdated = |proposal: &mut Proposal| range.is_none_or(|range| range.version != proposal.version);
             proposal.take_if(|proposal| is_outdated(proposal) && self.rules.has(Rule::VerdictChecksVersion));
         }
-        // A check reads nothing before its range has begun to check.
+        // Discard an early read once a range begins its check, since a real check reads descriptors only after that.
         let is_checking = |range: &Option<Range>| range.is_some_and(|range| range.state == RangeState::Checking);
         if state.ranges.iter().zip(&before).any(|(range, before)| is_checking(range) && range != before) {
             state.early_read = None;
@@ -515,7 +518,8 @@ impl Model for Groups {
             && (0..KEYS as u8).filter(|key| is_gap(*key)).all(|key| is_lost(key) && !self.may_fill(state))
     }
 
-    /// A new leader of the target knows only its state. It has no lock, and may be unable to read the source's rows.
+    /// Only steps that a new leader of the target could take count as progress. That leader knows only the target's
+    /// state, holds no catalog lock, and may be unable to read the source's rows.
     fn is_progress(&self, state: &State, action: Action) -> bool {
         match action {
             Action::Apply(id, step) => {

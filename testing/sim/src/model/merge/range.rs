@@ -26,7 +26,7 @@ pub(super) struct Version {
     pub(super) generation: u8,
 }
 
-/// The keys that a Commit has added, until it is known to be final.
+/// The keys that a Commit has added to a range. They keep their own tenure until the Commit is known to be final.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Annex {
     start: u8,
@@ -111,7 +111,7 @@ impl Range {
         self.has(key) && self.claims() && !matches!(self.state, State::Frozen { .. } | State::Checking)
     }
 
-    /// Whether the range serves its keys, or may begin to serve them without an announcement.
+    /// Whether the range serves its keys, or could resume serving them without first being revived.
     pub(super) fn claims(&self) -> bool {
         !self.is_retired() && self.state != State::Sealed
     }
@@ -201,7 +201,7 @@ impl Range {
         Some(child)
     }
 
-    /// The engine reports a recovery or a restore.
+    /// Begins a new epoch, as when the engine reports a recovery or a restore.
     pub(super) fn begin_epoch(&mut self, epoch: u8, rules: Rules) {
         self.version.epoch = epoch;
         let keeps_merge = matches!(self.state, State::Reserved { .. }) && !rules.has(Rule::NewEpochEndsMerge);
@@ -235,7 +235,7 @@ impl Range {
         }
     }
 
-    /// The generation is as after Commit.
+    /// Retires a frozen range, and gives it the generation that its target has after Commit.
     fn retire(&mut self) {
         if let State::Frozen { target, .. } = self.state {
             self.version.generation = self.version.generation.max(target.version.generation + 1);

@@ -14,7 +14,7 @@
 use super::{Rule, Rules};
 use crate::model::search::Model;
 
-/// More than the replicas claim at once.
+/// The number of key prefixes, which is more than the replicas use at once.
 const PREFIXES: usize = 4;
 /// The key's value when the source froze.
 const FROZEN_VALUE: u8 = 2;

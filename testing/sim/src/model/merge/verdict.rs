@@ -4,7 +4,7 @@ use super::range::{KEYS, Range, State, Target, Verdict};
 use super::{Rule, Rules};
 use std::ops;
 
-/// Only a check raises a tenure above this.
+/// The minimum tenure after a check. Merges alone never raise a tenure this high.
 const CHECKED_TENURE: u8 = 32;
 
 /// The descriptors at one moment, by group.
@@ -17,7 +17,7 @@ pub(super) struct View<'a> {
 type Member<'a> = (usize, &'a Range);
 
 impl View<'_> {
-    /// `None` means to wait, and to check again.
+    /// The verdict of the check for `group`. `None` means that the range must wait and check again.
     pub(super) fn verdict(&self, group: usize) -> Option<Verdict> {
         let own = (group, self.ranges[group].as_ref()?);
         match own.1.state {
@@ -100,7 +100,7 @@ impl View<'_> {
         is_missed && !is_frozen && !self.loses(own, start) && self.rules.has(Rule::RetiredRangeRevives)
     }
 
-    /// Whether another range shows a state from before this range retired.
+    /// Whether another range has reverted to a state from before this range retired.
     fn is_missed(&self, own: Member<'_>) -> bool {
         let is_outranked = |other: Member<'_>| {
             let key = own.1.start.max(other.1.start);
@@ -131,7 +131,7 @@ impl View<'_> {
         self.others(own).filter(move |other| other.1.serves(key) || (other.1.has(key) && outranks(*other)))
     }
 
-    /// A view omits sealed ranges.
+    /// The other ranges in the view, without the sealed ones.
     fn others(&self, (own, _): Member<'_>) -> impl Iterator<Item = Member<'_>> {
         let ranges = self.ranges.iter().enumerate().filter(move |(group, _)| *group != own);
         ranges.filter_map(|(group, range)| Some((group, range.as_ref().filter(|it| it.state != State::Sealed)?)))

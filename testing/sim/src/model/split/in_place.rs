@@ -26,7 +26,7 @@ enum Upper {
     Advanced,
 }
 
-/// The shared store. Its writes are atomic, and become durable in order.
+/// The shared store. Its writes are atomic, and become durable in the order in which they were made.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Store {
     parent: Keys,
@@ -36,7 +36,7 @@ struct Store {
     is_at_split: bool,
 }
 
-/// The child in the journal.
+/// The state of the child's replica, as the journal records it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Child {
     Absent,
@@ -100,7 +100,8 @@ const ACTIONS: [Action; 15] = [
     A::WriteChild,
     A::Sync,
 ];
-/// The actions before this position need never happen.
+/// The actions before this index in `ACTIONS` need never happen. The liveness check assumes that the rest eventually
+/// do.
 const FIRST_FAIR: usize = 7;
 
 pub(super) struct InPlace(pub(super) Rules);

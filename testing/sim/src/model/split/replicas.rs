@@ -12,8 +12,8 @@
 //! entries; the parent's state and the reported outcome match the state machine's decision; replicas that the child has
 //! left never form a second group.
 //!
-//! Liveness: from every state, the protocol alone brings all surviving replicas of both groups past i and ends every
-//! hold.
+//! Liveness: from every state, the protocol alone brings all surviving replicas of both groups past i and lifts the
+//! restrictions (the *hold*) that the split puts on each parent replica.
 
 use super::{Rule, Rules};
 use crate::model::search::Model;
@@ -74,7 +74,7 @@ struct Parent {
     dropped: bool,
     /// Whether the split was accepted, as far as this replica knows.
     accepted: Option<bool>,
-    /// The hold has ended here.
+    /// The split no longer restricts this replica's snapshots and membership changes.
     released: bool,
     /// Durable: a snapshot covers i, so a restart does not replay the split.
     snapshot: bool,
@@ -249,7 +249,8 @@ impl Replicas {
         if self.is_witness(at) {
             (parent.dropped, parent.released) = (true, self.rules.has(Rule::WitnessesDoNotHold));
         } else if parent.stored_index {
-            // The state machine is past the entry, so the outcome must be inferred from the child.
+            // The stored state already includes the split entry, so the state machine cannot be asked again. Infer the
+            // outcome from whether the child exists.
             parent.accepted = match child.presence {
                 Presence::Empty | Presence::Installed | Presence::Tombstone => Some(true),
                 _ if seeds || !self.rules.has(Rule::InferOnlyIfSeeding) => Some(false),
@@ -292,7 +293,8 @@ impl Replicas {
         }
     }
 
-    /// The outcome that this replica may report, once the hold is no longer needed.
+    /// Whether the split was accepted. `None` if this replica does not know, or must still wait for the child to
+    /// commit.
     fn outcome(&self, host: &Host) -> Option<bool> {
         let is_established = match host.child.presence {
             Presence::Foreign => true,
@@ -410,8 +412,9 @@ impl Replicas {
         })
     }
 
-    /// Progress actions are finite and lead to states that the search visits too. So only states without an enabled
-    /// progress action need a check. In those states, further elections must complete the split.
+    /// Checks that the split can complete. Every sequence of progress actions is finite and ends in a state that the
+    /// search also visits, so only states without an enabled progress action need a check. From those states, further
+    /// elections must complete the split.
     fn check_liveness(&self, state: &State) -> Result<(), &'static str> {
         let is_enabled = |action: &Action| {
             let mut next = *state;
@@ -624,7 +627,7 @@ impl Model for Replicas {
         if !(state.moved || is_exempt || (0..MEMBERS).any(has_copy)) {
             return Err("the moved state is lost");
         }
-        // With a used ID the parent stops on purpose.
+        // If the child's ID belongs to another group, the parent stops on purpose, so liveness is not required.
         if self.setting == Setting::UsedId || is_exempt { Ok(()) } else { self.check_liveness(state) }
     }
 }

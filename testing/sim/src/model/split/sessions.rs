@@ -19,7 +19,8 @@ pub(super) enum Side {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Group {
-    /// Counts only registrations and the split: other entries would add states, but no collisions.
+    /// The log index. It counts only session registrations and the split, since other entries would add states without
+    /// causing new collisions of session IDs.
     index: u8,
     /// Bit n is set if session n exists.
     sessions: u8,

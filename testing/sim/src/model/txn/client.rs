@@ -7,7 +7,7 @@ use super::stamp::{Stamp, Stamps};
 use super::store::{Command, Head, Output, Store, Txn};
 use super::{Rule, Rules};
 
-/// A closure. Its primary key is the first key that it writes.
+/// The reads and writes of a transaction's closure. The transaction's primary key is the first key that it writes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Program {
     pub(super) reads: &'static [Read],
@@ -60,7 +60,7 @@ enum Phase {
     Reading {
         is_parallel: bool,
     },
-    /// A round tests the stamps that are filed under `tested`.
+    /// A validation round is in progress for the stamps whose first keys are in `tested`.
     Checking {
         tested: Keys,
         pending: Keys,
@@ -144,7 +144,7 @@ impl Client {
         }
     }
 
-    /// Reads up to the first lock. A read that begins at a lock waits.
+    /// Reads keys up to the first locked one. If the very first key is locked, the read waits.
     fn read(&mut self, script: Script, store: &Store, key: usize, is_parallel: bool) -> Option<()> {
         let read = script.program.reads[usize::from(self.reads)];
         let is_scan = matches!(read, Read::Scan(_));
@@ -186,7 +186,7 @@ impl Client {
         }
     }
 
-    /// Goes on after all stamps have held at one instant.
+    /// Moves to the next phase, once all stamps are known to have been valid at the same instant.
     fn confirmed(&mut self, script: Script) {
         let Script { program, txn, .. } = script;
         let Some(&read) = program.reads.get(usize::from(self.reads)) else {
@@ -271,7 +271,7 @@ impl Client {
         }
     }
 
-    /// Goes on without the reply to `command`.
+    /// Handles a timeout of `command`, which may or may not have been applied.
     pub(super) fn time_out(&mut self, script: Script, command: Command) {
         match command {
             Command::Prepare { .. } => self.abort(script),
@@ -284,7 +284,8 @@ impl Client {
         self.end(self.outcome.unwrap_or(Outcome::Unknown), None);
     }
 
-    /// Without the reply to its first Prepare, a client does not know its ID, and cannot drop its lock.
+    /// Aborts the attempt. A client that got no reply to its first Prepare does not know its transaction ID, so it
+    /// cannot release that lock.
     fn abort(&mut self, script: Script) {
         let cleanup = Cleanup::finish(script.program.writes(), false);
         self.end(Outcome::Aborted, (!self.locked.is_empty()).then_some(cleanup));

@@ -70,7 +70,7 @@ enum Recovery {
 pub(super) enum Action {
     Client(Id, usize),
     Resolver(usize, usize),
-    /// A resolver meets the record of a transaction.
+    /// A resolver finds a transaction's commit record, and begins to clean it up.
     Sweep(usize, Id),
     /// A client sends a command, and gets no reply.
     TimeOut(Id, usize),
@@ -183,7 +183,8 @@ impl State {
         self.clients[usize::from(id)].expect("the setting has this client")
     }
 
-    /// A client begins at its first step and ends at its reply, which is the shortest time that it can take.
+    /// Stores the client's new state. For the real-time order, a client begins at its first step and ends at its reply,
+    /// which is the shortest interval possible.
     fn update(&mut self, id: Id, client: Client) {
         let ended = self.ended();
         self.after[usize::from(id)].get_or_insert(ended);

@@ -3,7 +3,7 @@
 use super::keys::{KEYS, Keys};
 use super::store::Id;
 
-/// Each transaction writes its own number.
+/// A key's value, which is the number of the transaction that wrote it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Value {
     writer: Id,
@@ -13,15 +13,15 @@ pub(super) struct Value {
 
 pub(super) type Values = [Option<Value>; KEYS];
 
-/// What an attempt or a recovery has observed and done. All of it must fit one instant.
+/// What an attempt or a recovery has read and written. All of it must appear to happen at a single instant.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Event {
     /// The events that had ended before this event began, as bits.
     pub(super) after: u8,
     pub(super) values: Values,
-    /// The keys that had `values`.
+    /// The keys that were read. `values` has what was read from them.
     pub(super) reads: Keys,
-    /// The keys that had the creators in `values`.
+    /// The keys whose leases were required. Only their creators in `values` must match.
     pub(super) leases: Keys,
     pub(super) puts: Keys,
     pub(super) deletes: Keys,

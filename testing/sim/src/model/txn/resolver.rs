@@ -22,7 +22,8 @@ pub(super) struct Cleanup {
 }
 
 impl Resolver {
-    /// An idle resolver meets the lock on `key`. A busy resolver takes its next step, if that begins at `key`.
+    /// Advances the resolver. If it is idle, it finds the lock on `key`. Otherwise it takes its next step, provided
+    /// that `key` is that step's first key.
     pub(super) fn step(self, store: &Store, key: usize, rules: Rules) -> Option<Step> {
         Some(match self {
             Self::Idle => {
@@ -47,7 +48,7 @@ impl Resolver {
         }
     }
 
-    /// An idle resolver meets the record of `txn`.
+    /// Makes an idle resolver find the commit record of `txn`, and begin to clean it up.
     pub(super) fn sweep(self, store: &Store, txn: Txn) -> Option<Self> {
         let keys = store.record(txn.id).filter(|_| self == Self::Idle)?;
         Some(Self::Cleaning(txn, Cleanup::complete(keys)))

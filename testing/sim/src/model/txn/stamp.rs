@@ -11,7 +11,8 @@ pub(super) enum Stamp {
     Life { created: Position },
 }
 
-/// Each stamp is filed under its first key. So a transaction of the model reads no key twice.
+/// The stamps of a transaction, indexed by their first keys. A key has only one slot, so a transaction of the model
+/// must not read a key twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Stamps([Option<Stamp>; KEYS]);
 
@@ -39,7 +40,7 @@ impl Stamps {
         self.only(written.filter(|key| !matches!(self.0[key], Some(Stamp::Span { .. }))))
     }
 
-    /// Moves some stamps to a position at which they have held.
+    /// Advances the stamps whose first keys are in `firsts` to `held_at`, a position at which they were found valid.
     pub(super) fn refresh(&mut self, firsts: Keys, held_at: Position) {
         for first in firsts.iter() {
             if let Some(Stamp::Key { at, .. } | Stamp::Span { at, .. }) = &mut self.0[first] {
@@ -53,7 +54,7 @@ impl Stamps {
             .any(|(_, stamp)| matches!(stamp, Stamp::Key { at, exists: false } | Stamp::Span { at, .. } if mark > at))
     }
 
-    /// Whether all stamps hold. The locks of `own` do not count.
+    /// Whether all stamps are still valid. Locks of the transaction `own` are ignored.
     pub(super) fn hold(self, store: &Store, own: Id, rules: Rules) -> bool {
         let is_free = |key| !rules.has(Rule::LockFailsStamp) || store.owner(key).is_none_or(|id| id == own);
         let is_unchanged = |key, at| is_free(key) && store.head(key).is_none_or(|head| head.version <= at);

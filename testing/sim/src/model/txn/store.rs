@@ -9,7 +9,8 @@ use super::{Rule, Rules};
 pub(super) type Id = u8;
 pub(super) const CLIENTS: usize = 4;
 
-/// How far the log of each initial range is ahead of the log of its left neighbour. So a merge lowers an index.
+/// How far the log of each initial range is ahead of the log of its left neighbour. This makes a merge move keys to a
+/// range with a lower log index.
 const INDEX_GAP: u8 = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -19,7 +20,7 @@ pub(super) struct Store {
     starts: Keys,
     /// The replica of each range, indexed by the range's first key.
     replicas: [Replica; KEYS],
-    /// The keys that each record lists. A record is in the row of its transaction's primary key.
+    /// For each transaction, the keys that its commit record lists. The record is stored in the row of the primary key.
     records: [Keys; CLIENTS],
     /// Which transactions have committed. Only the checks read this.
     has_committed: [bool; CLIENTS],
@@ -129,7 +130,8 @@ impl Store {
         (start..KEYS).take_while(|other| *other == start || !self.starts.has(*other)).collect()
     }
 
-    /// The part of `keys` in one range, if `first` is the first key of that part. So each part has one action.
+    /// The subset of `keys` that lies in one range, if `first` is its first key. That condition makes exactly one
+    /// action correspond to each subset.
     pub(super) fn part(&self, keys: Keys, first: usize) -> Option<Keys> {
         Some(keys & self.range(first)).filter(|part| part.first() == Some(first))
     }
@@ -174,8 +176,8 @@ impl Store {
         self.cells.iter().all(|cell| cell.lock.is_none()) && self.records.iter().all(|keys| keys.is_empty())
     }
 
-    /// A command whose keys are no longer in one range has no effect, and neither has a conflict. Neither takes an
-    /// index, so that the model is finite.
+    /// Applies a command. It has no effect if it conflicts, or if its keys are no longer in one range. Such a command
+    /// does not advance the log index, which keeps the model finite.
     pub(super) fn apply(&mut self, txn: Txn, command: Command, rules: Rules) -> Output {
         let span = command.span(txn);
         let first = span.first().expect("a command has a key");

@@ -1,7 +1,8 @@
 //! An application that starts its groups by hand, without a factory: its start-up code on each host, and its clients.
 //!
-//! Like a real program, it runs the same code whatever the host's directory holds. It begins a group as
-//! `NodeHost::start` does: it takes its seat, and then starts the replica.
+//! Like a real program, it runs the same code whatever the host's directory holds. It starts a new group as
+//! `NodeHost::start` does: it asks the catalog for its seat (the permission to create an initial member), and then
+//! starts the replica.
 
 use super::catalog::{Ledgers, RETRY_NANOS};
 use super::context::{RunningHost, until};
@@ -48,7 +49,7 @@ pub(super) enum Stage {
 }
 
 impl Context {
-    /// Adds a group to the application's list. All hosts then begin it at once.
+    /// Adds a group to the application's list. All hosts then try to start it at once.
     pub(super) fn list_group(&self, id: GroupId, hosts: BTreeSet<HostId>) -> Rc<HandGroup> {
         self.say(format!("group {id}: the application begins it on {hosts:?}"));
         self.oracle.other_group(id);
@@ -107,7 +108,7 @@ impl Context {
         }
     }
 
-    /// Starts the stored replica, or else begins the replica of an initial member.
+    /// Restarts the stored replica. If there is none and the host is an initial member, bootstraps a new replica.
     async fn start_up(&self, host: &RunningHost, group: &HandGroup) -> Result<(), StartError> {
         let (id, store) = (host.shared.config.host, host.shared.incarnations.store());
         let spec = |start, replica| {
@@ -123,7 +124,8 @@ impl Context {
         }
         let spec = spec(Start::Bootstrap(first_members(&group.hosts)), replica);
         if !host.starter.has_replica(group.id) {
-            // Only the report of a recovery tells whether the catalog still knows the seats.
+            // Ask for no seat during a recovery. Only its report tells whether the catalog still knows which seats it
+            // has granted.
             if !self.facts.lost.borrow().is_empty() {
                 return Ok(());
             }

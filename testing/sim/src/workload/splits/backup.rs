@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// The mean time between two attempts. Two backups are five times as far apart.
 const PAUSE_NANOS: u64 = 200 * MILLI;
 const ATTEMPTS_MAX: usize = 4;
-/// Attempts in 1,000 that are cancelled, and the most progress reports before that.
+/// How many of 1,000 backup attempts are cancelled, and the most progress reports that come before the cancellation.
 const CANCEL_PERMILLE: u32 = 300;
 const CANCEL_REPORTS_MAX: u64 = 16;
 /// The most writes that follow each other without a pause during one attempt.
@@ -84,8 +84,8 @@ impl Context {
         Ok(())
     }
 
-    /// Runs `task` while a client begins each write once its last write has ended. If a backup is not one moment, it is
-    /// likely to have one of these writes but lack an earlier write.
+    /// Runs `task` while a client begins each write once its last write has ended. A backup that does not reflect a
+    /// single point in time is then likely to have one of these writes but lack an earlier one.
     async fn beside_chained_writes<T>(&self, task: impl Future<Output = T>) -> T {
         let mut output = None;
         let is_done = Cell::new(self.is_extension);
@@ -112,7 +112,8 @@ impl Context {
         (options.barrier_timeout, options.export_timeout) = (self.timeout(), 2 * self.timeout());
         options.allow_stale = self.rng().chance(150);
         options.allow_inconsistent = self.rng().chance(100);
-        // A moment must be right even if the holds end too early.
+        // Sometimes use a tiny limit: a backup that claims to be consistent must be so even if the hosts resume writes
+        // too early.
         options.pause_max = self.timeout() / if self.rng().chance(200) { 100 } else { 2 };
         let cancels = self.rng().chance(CANCEL_PERMILLE);
         let mut reports = 0..if cancels { self.rng().below(CANCEL_REPORTS_MAX) } else { u64::MAX };

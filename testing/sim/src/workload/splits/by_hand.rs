@@ -39,7 +39,8 @@ impl Context {
 
     /// Adds a group, and often crashes one of its hosts while the host takes its seat.
     pub(super) async fn begin_by_hand(&self) -> Rc<HandGroup> {
-        // A host that still knows a member's former store would fence that member.
+        // Wait until all hosts know each other's current store IDs. A host that still knows a member's former store
+        // would fence that member.
         let is_known = |host: &RunningHost, peer: &RunningHost| {
             let known = host.shared.stores.standing(peer.shared.config.host);
             known.is_none_or(|known| known.store == peer.shared.incarnations.store())
@@ -103,13 +104,15 @@ impl Context {
         }
     }
 
-    /// Announces a recovery, which may continue the groups from any of their states.
+    /// Tells the groups' oracles that a recovery follows, after which each group may continue from any of its earlier
+    /// states.
     pub(super) fn expect_recovery(&self) {
         self.hand_groups().iter().for_each(|group| group.oracle.borrow_mut().expect_lives(None));
     }
 
-    /// Takes note of a recovery that has reported that the catalog may have lost writes. A group that has no survivor,
-    /// and that the recovery has not `named`, has left no trace. Nothing could keep its hosts from beginning it again.
+    /// Handles a recovery which reported that the catalog may have lost writes. A group that has no surviving replica
+    /// and is not in `named` is now unknown to the cluster. Nothing could stop its hosts from creating it again, so it
+    /// is dropped from the application's list.
     pub(super) fn forget_with_catalog(&self, named: &BTreeSet<GroupId>) {
         for group in self.hand_groups() {
             group.oracle.borrow_mut().forget_seats();
@@ -150,7 +153,7 @@ impl Context {
         all(self.hand_groups().into_iter().filter(|_| !wiped.is_empty()).map(mend)).await;
     }
 
-    /// A group without an export stays deleted.
+    /// Deletes a group, and restores it from its latest export. A group without an export stays deleted.
     async fn delete_and_restore_export(&self, group: &HandGroup) {
         self.delete_for_good(group.id).await;
         self.awaits(format!("replicas of the deleted group {} remain", group.id));

@@ -1,10 +1,10 @@
 //! Runs the catalog and the controller beside the sharded store. Two hosts initialize the cluster at once, operators
 //! create, split and delete groups through the catalog, and one [`Mishap`] adds to the run's random faults.
 //!
-//! Checked: all initializations agree; an ID is created once, and never after its deletion; none is allocated twice, in
-//! any timeline; at most one of two hosts leaves.
-//! After the faults, every intent is finished, the catalog lists exactly the groups that exist, and the
-//! controller alone has brought every group back to its voters.
+//! Checked: all initializations agree; an ID is created once, and never after its deletion; no ID is allocated twice,
+//! in any timeline; at most one of two concurrent decommissions succeeds. After the faults, every intent is finished,
+//! the catalog lists exactly the groups that exist, and the controller alone has brought every group back to its
+//! voters.
 
 mod outages;
 mod recovery;
@@ -41,7 +41,7 @@ use std::time::Duration;
 pub(crate) const LEDGER: &str = "ledger";
 /// The IDs of the groups that are created and deleted. There are few IDs, so that requests collide.
 pub(super) const CONTESTED: [GroupId; 4] = [GroupId(501), GroupId(502), GroupId(503), GroupId(504)];
-/// The group that a mishap or an episode creates. It has the same factory.
+/// The group that a mishap or an episode creates. It also uses the `LEDGER` factory.
 pub(super) const SUBJECT: GroupId = GroupId(505);
 /// The first host that a mishap strikes. It has a replica of the root, and none of the ordinary group.
 pub(super) const VICTIM: HostId = HostId(3);
@@ -103,31 +103,32 @@ impl Mishap {
 /// What the tasks have learned, and what they ask of the driver.
 #[derive(Default)]
 pub(crate) struct Facts {
-    /// The hosts that must be kept down.
+    /// The hosts that the driver must keep down.
     pub(super) held: RefCell<BTreeSet<HostId>>,
     /// The hosts that must be wiped.
     pub(super) to_wipe: RefCell<BTreeSet<HostId>>,
-    /// The hosts that must run on empty disks, and keep their own for later.
+    /// The hosts that must run on empty disks, as if their volumes were not mounted. Their real disks are kept for
+    /// later.
     pub(super) unmounted: RefCell<BTreeSet<HostId>>,
     /// The hosts that have refused to start on their directories.
     pub(super) refused: RefCell<BTreeSet<HostId>>,
     /// The hosts that have missed a rebuild of the catalog, and may rejoin.
     pub(super) rejoining: RefCell<BTreeSet<HostId>>,
-    /// Random faults must wait, so that they strike the mishap and not the initialization.
+    /// While set, the driver postpones random faults, so that they hit the mishap and not the cluster's initialization.
     pub(super) is_calm: Cell<bool>,
-    /// The host whose pool of threads must be busy, and the jobs in 1,000 that wait for it.
+    /// The host whose job pool the driver must make busy, and how many of 1,000 jobs then wait for a thread.
     pub(super) busy_pool: Cell<Option<(HostId, u32)>>,
     /// A mixed run has episodes left.
     pub(super) has_episodes: Cell<bool>,
-    /// Each episode has its own time limit.
+    /// Counts the episodes, so that the driver can give each its own time limit.
     pub(super) finished_episodes: Cell<u64>,
     /// The hosts that a recovery declares lost, until they are wiped. The application does not run there.
     pub(super) lost: RefCell<BTreeSet<HostId>>,
-    /// The hosts in `lost` run on empty directories before the recovery.
+    /// Set while the hosts in `lost` run on empty directories, before the recovery.
     pub(super) runs_wiped: Cell<bool>,
     /// All groups that the application has ever started by hand.
     pub(super) by_hand: RefCell<Vec<Rc<HandGroup>>>,
-    /// The rollback that the driver must follow.
+    /// The rollback in progress. The driver watches for its new epoch after every round.
     pub(super) rollback: RefCell<Option<Expected>>,
     /// The last epoch that a rollback has ended, by group.
     pub(super) ended_lives: RefCell<BTreeMap<GroupId, GroupEpoch>>,
@@ -137,10 +138,10 @@ pub(crate) struct Facts {
     pub(super) backups: RefCell<Vec<Rc<SavedBackup>>>,
     /// The IDs that any incarnation of the catalog has allocated.
     pub(super) allocated: RefCell<BTreeSet<GroupId>>,
-    /// The voters that [`SUBJECT`] must end with, if it must exist. It then has a write.
+    /// The number of voters that [`SUBJECT`] must end with, if it must exist. It must then also contain a write.
     subject_voters: Cell<Option<usize>>,
     pub(super) record: Cell<Option<ClusterRecord>>,
-    /// A mishap that precedes the operators is over.
+    /// Set once the operators may start, which is after any mishap that must come first.
     may_begin: Cell<bool>,
     creates_root: Cell<bool>,
     pub(super) has_root: Cell<bool>,
@@ -287,7 +288,7 @@ impl Context {
             Mishap::Rebuild => self.rebuild_without_a_copy().await,
             Mishap::Reimport => self.restore_deleted_group().await,
             Mishap::LostQuorum => {
-                // Splits and moves come first.
+                // Let some splits and moves happen before the hosts are lost.
                 self.pause(2 * SECOND).await;
                 self.lose_and_recover().await;
             }
@@ -300,8 +301,8 @@ impl Context {
         self.facts.has_root.get() && (!self.has(Feature::Catalog) || self.facts.has_suffered.get())
     }
 
-    /// The catalog may have lost deletions, including unanswered deletions of contested groups, so other groups may
-    /// take those IDs and repeat their terms.
+    /// Stops checking deleted and contested groups. The catalog may have forgotten their deletions, including ones that
+    /// got no answer, so new groups may reuse those IDs and repeat their Raft terms.
     fn forget_deletions(&self) {
         self.facts.deleted.take().into_keys().chain(CONTESTED).for_each(|group| self.oracle.unchecked_group(group));
     }
@@ -345,7 +346,8 @@ impl Context {
 
     async fn operate_catalog(self, mishap: Option<Mishap>, every_nanos: u64) {
         self.wait_until(|| self.facts.may_begin.get()).await;
-        // Otherwise the initialization finds a group that exists, or is being created.
+        // Sometimes initialize the cluster first. In the other runs, the initialization finds a group that already
+        // exists or is being created.
         let initializes_first = mishap == Some(Mishap::WipedInitiator) || self.rng().chance(500);
         if initializes_first {
             self.request(self.initialize()).await;
@@ -364,7 +366,7 @@ impl Context {
     /// Makes one request and never repeats it, so that the catalog's leader must finish what a fault interrupts.
     async fn request_once(&self) -> Option<()> {
         let (host, group, choice) = (self.any_host()?, self.pick(&CONTESTED)?, self.rng().below(10));
-        // A host that knows no catalog does not ask it.
+        // Skip a host that does not know of the catalog yet, since its requests would bypass the catalog.
         host.cluster().record()?;
         match choice {
             0..5 if self.is_mixed => self.allocate(&host).await,
@@ -397,7 +399,8 @@ impl Context {
         self.insist(&format!("the deletion of group {group}"), delete).await;
     }
 
-    /// The state machine refuses the first key of a range, after the intent is committed.
+    /// Splits the owner of `key` through the catalog. If `key` is the first key of its range, the state machine refuses
+    /// the split after the catalog has committed the intent.
     pub(super) async fn split_by_catalog(&self, host: &RunningHost, key: u8) -> Option<()> {
         let (parent, child) = (self.oracle.owner(key), GroupId(self.fresh_number()));
         let request = split_recorded(&host.node, (parent, child), (MACHINE, &[key]), self.timeout()).ok()?;
@@ -424,7 +427,8 @@ impl Context {
         if self.facts.deleted.borrow().get(&group).is_some_and(|done| done.is_some_and(|done| done < began)) {
             self.oracle.violate(format!("group {group} was created after its deletion"));
         }
-        // A repeated creation also succeeds for the hosts that the group has moved to.
+        // Compare only if the membership is still the initial one, since repeating a creation also succeeds with the
+        // hosts that the group has since moved to.
         if membership.change_id == Index::ZERO {
             let first = self.facts.created.borrow_mut().entry(group).or_insert(voters.clone()).clone();
             if first != voters {
@@ -520,7 +524,8 @@ impl Context {
 
     fn check_all_voters(&self, groups: impl Iterator<Item = (GroupId, usize)>, catalog: GroupId) -> Result<(), String> {
         let usable = self.hosts().len() - usize::from(self.facts.retired.get().is_some());
-        // The catalog keeps a voter that no host can replace.
+        // With three or five hosts and one of them down, no spare host can replace the catalog's missing voter, so skip
+        // the catalog.
         let is_short = !self.facts.held.borrow().is_empty() && [3, 5].contains(&self.host_count);
         let mut wanted = groups.chain((!is_short).then_some((catalog, if usable >= 5 { 5 } else { 3 })));
         wanted.try_for_each(|(group, voters)| {

@@ -1,5 +1,6 @@
 //! A client of the sharded store. Its routes go stale with each split, and it refreshes a route only when a group
-//! refuses the key. It retries a write at the same group until that group answers, and only then follows the key.
+//! refuses the key. It retries a write at the same group until that group answers, and only then turns to the key's new
+//! owner.
 
 use super::{Context, MILLI};
 use crate::check::splits::Floor;
@@ -88,7 +89,8 @@ impl Client {
         context.on(&replica.host, PendingBatch::new(vec![part.ok()?])).await?.into_iter().map(Result::ok).collect()
     }
 
-    /// A deleted group no longer says that a key has moved.
+    /// The group to ask for `key`. A route to a deleted group is refreshed here, since that group can no longer answer
+    /// that the key has moved.
     fn route(&mut self, key: u8) -> GroupId {
         let route = &mut self.routes[usize::from(key)];
         if self.context.oracle.deletion(*route).is_some() {

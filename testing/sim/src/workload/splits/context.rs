@@ -45,7 +45,7 @@ pub struct Shared {
     pub(super) is_mixed: bool,
     pub(super) is_extension: bool,
     pub(super) network: Arc<Network>,
-    /// A client has acted from a waker, and may have notified any worker.
+    /// Set when a client has run inside a waker, where it may have notified any worker.
     pub(super) has_acted: Arc<AtomicBool>,
     pub(super) facts: super::catalog::Facts,
     pub(super) outcomes: RefCell<Outcomes>,
@@ -66,7 +66,7 @@ pub struct Shared {
     disks: RefCell<Vec<(SimDisk, u64)>>,
     is_stopped: Cell<bool>,
     is_paused: Cell<bool>,
-    /// The requests that a pause waits for.
+    /// The number of operator requests in progress, which `pause_requests` waits for.
     requests: Cell<usize>,
 }
 

@@ -1,6 +1,6 @@
 //! The liveness check of the sharded store. Once the faults have healed, deleted groups no longer exist, every other
 //! key has exactly one owner and can be written and read, every member of every group runs with the same state, and no
-//! split still holds back snapshots. In a mixed run, health must agree.
+//! split still blocks snapshots. In a mixed run, the cluster's health report must be clean too.
 
 use super::{Client, Context, MILLI};
 use crate::machines::shard::{KEYS, Length};
@@ -43,7 +43,8 @@ impl Context {
         self.check_deletions().await?;
         if let (Some(wiped), Some(host)) = (self.wiped, self.pick(&self.hosts())) {
             for group in self.oracle.live_groups() {
-                // This fails if the host has no member. Any other failure leaves a member that does not run.
+                // The result is ignored. The call fails harmlessly if the host has no member, and any other failure
+                // leaves a member that does not run, which `check_group` finds.
                 self.on(&host.shared, host.node.placement().repair_replica(group, wiped, self.timeout())).await;
             }
         }

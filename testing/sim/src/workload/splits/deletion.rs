@@ -1,4 +1,5 @@
-//! Deletes groups of the sharded store, at any moment or after arranging the most misleading view of a group.
+//! Deletes groups of the sharded store, either at random times or after arranging that the caller sees only an outdated
+//! membership of the group.
 //!
 //! A deleted group's keys no longer exist. Clients keep writing to them, and the oracle checks that none succeeds.
 
@@ -17,7 +18,7 @@ const DELETE_NANOS: u64 = 500 * MILLI;
 const HOLD_NANOS: u64 = 500 * MILLI;
 /// The attempts to move a group's members away.
 const MOVE_ATTEMPTS: usize = 8;
-/// The calls that may end without a result before the partition heals.
+/// How many deletion calls may end without a result before the partition is healed.
 const DELETE_ATTEMPTS: usize = 3;
 
 /// The task that deletes groups.
@@ -33,13 +34,13 @@ impl Deleter {
         while self.context.now() < self.healing && !self.context.is_stopped() {
             self.context.pause(DELETE_NANOS).await;
             let oracle = &self.context.oracle;
-            // One group stays, so that the run goes on.
+            // Never delete the last live group, so that the run can go on. Repeat an earlier deletion instead.
             let mut groups = oracle.live_groups();
             let repeats = groups.len() < 2 || self.context.rng().chance(150);
             if repeats {
                 groups = oracle.groups().into_iter().filter(|group| !groups.contains(group)).collect();
             }
-            // Only a group on at most half of the hosts can leave them all.
+            // A group can move all its replicas to new hosts only if it occupies at most half of the hosts.
             let is_small = |group: &GroupId| 2 * self.context.replicas(*group).len() as u64 <= self.context.host_count;
             let misleads = !repeats && self.context.rng().chance(700);
             if misleads && groups.iter().any(is_small) {
@@ -117,13 +118,15 @@ impl Context {
     async fn delete(&self, group: GroupId, caller: HostId) {
         let Some(host) = self.host(caller) else { return };
         self.oracle.deletes(group, Deletion::Requested);
-        // A split's child may start while the call is under way.
+        // Note before the call whether the group exists, since the child of a split may start only while the call is
+        // under way.
         let existed = self.oracle.has_written(group);
         let outcome = self.on(&host.shared, host.node.placement().delete_group(group, 2 * self.timeout())).await;
         self.say(format!("group {group}: its deletion at host {caller} gave {outcome:?}"));
         match outcome {
             Some(Ok(())) => self.oracle.deletes(group, Deletion::Done { last_serial: self.fresh_number() }),
-            // The only record may be lost with a directory.
+            // Rely on an incomplete deletion only in runs without a wipe, since a wipe could destroy the only record of
+            // the deletion.
             Some(Err(PlacementError::Incomplete(_))) if self.wiped.is_none() => {
                 return self.oracle.deletes(group, Deletion::Recorded);
             }
@@ -138,13 +141,15 @@ impl Context {
         }
     }
 
-    /// Checks that the deleted groups no longer exist. A recorded deletion must get that far without another call.
+    /// Checks that the deleted groups no longer exist. A deletion that was reported as incomplete must remove all
+    /// replicas without another call.
     pub(super) async fn check_deletions(&self) -> Result<(), String> {
         let caller = self.pick(&self.hosts()).ok_or("no host runs")?.shared.config.host;
         for group in self.oracle.groups() {
             let holder = self.hosts().into_iter().find(|host| host.shared.hosted_replica(group).is_some());
             match (self.oracle.deletion(group), holder) {
-                // A deletion that cannot wait for a split takes the child's keys with it.
+                // If a parent was deleted before any of its replicas finished a split, the child never started, and its
+                // keys were deleted with the parent.
                 (None, None) if group != ROOT && self.oracle.may_be_unborn(group) => {
                     self.oracle.deletes(group, Deletion::Done { last_serial: self.fresh_number() });
                 }

@@ -15,7 +15,7 @@ enum State<T> {
 }
 
 struct Eager<T> {
-    /// Weak, because the requests of a crashed host keep their wakers forever.
+    /// A weak reference, because a crashed host's requests keep their wakers forever and would leak the future.
     state: Weak<Mutex<State<T>>>,
     has_acted: Arc<AtomicBool>,
 }

@@ -1,7 +1,7 @@
 //! The course of a mixed run: a few episodes in random order, beside the clients, the operators and the random faults.
 //!
-//! A state that lasts milliseconds rarely meets an independent request or fault. So a host is made to lag, and reads
-//! and crashes are aimed at its return.
+//! A state that lasts only milliseconds is rarely hit by a random request or fault. So a host is made to lag on
+//! purpose, and reads and crashes are timed to hit it while it catches up.
 //!
 //! Invariant: an episode begins and ends with at least three voters in every group, so each can spare one host.
 
@@ -16,10 +16,11 @@ use std::sync::Arc;
 
 /// The mean time between two episodes, and after the last.
 const PAUSE_NANOS: u64 = 400 * MILLI;
-/// The mean time between two steps that a lagging host misses.
+/// The mean time between two of the splits or compactions that a lagging host misses.
 const STEP_NANOS: u64 = 40 * MILLI;
 const STEPS_MAX: u64 = 4;
-/// The longest waits for a returning host to be sent a new group, and for the outcome of that snapshot.
+/// How long to wait at most for a returning host to be sent the snapshot of a new group, and then for its replica to
+/// load or lose that state.
 const ARRIVAL_NANOS: u64 = SECOND;
 const OUTCOME_NANOS: u64 = 4 * SECOND;
 const VOTERS: usize = 3;
@@ -27,7 +28,7 @@ const VOTERS: usize = 3;
 /// One part of a mixed run.
 #[derive(Clone, Copy, Debug)]
 pub enum Episode {
-    /// A host misses changes of groups, and returns.
+    /// A host is down or cut off while groups split and compact their logs, and then comes back and catches up.
     Lag,
     /// All directories are deleted, and a new cluster is founded from a backup.
     Restore,
@@ -37,7 +38,8 @@ pub enum Episode {
     OnlineRestore,
     /// A group is rolled back.
     Rollback,
-    /// Hosts miss a rebuild of the catalog, and return. Only extensions draw this episode.
+    /// Some hosts are down while the catalog is rebuilt, and then rejoin. Only runs with an extension have this
+    /// episode.
     Rebuild,
 }
 
@@ -46,7 +48,7 @@ pub enum Episode {
 enum Flaw {
     TooFewVoters,
     LostMember(HostId),
-    /// The target of an unfinished move: it is lost, or has no promotion.
+    /// A non-voter that an unfinished move has left behind: its host is lost, or no promotion is pending for it.
     NonVoter(ReplicaId),
 }
 
@@ -70,7 +72,8 @@ impl Context {
         self.for_each_episode(run).await;
     }
 
-    /// Draws the episodes. `run` performs one, and returns the hosts whose directories it has emptied.
+    /// Picks the run's episodes and runs them in random order. `run` performs one episode, and returns the hosts whose
+    /// directories it has emptied.
     pub async fn for_each_episode(&self, run: impl AsyncFn(Episode) -> BTreeSet<HostId>) {
         self.await_set_up().await;
         self.await_hand_groups().await;
@@ -105,7 +108,7 @@ impl Context {
         self.facts.has_episodes.set(false);
     }
 
-    /// Holds the faults back, so that the run is not spent on the cluster's initialization.
+    /// Suppresses faults until the cluster is set up, so that the run is not spent on the cluster's initialization.
     async fn await_set_up(&self) {
         let healing = self.now().plus_nanos(self.swarm.fault_nanos);
         self.awaits("the cluster's initialization or the root's creation does not end".to_owned());
@@ -206,7 +209,7 @@ impl Context {
         let behind = self.pick(&Vec::from_iter(others.into_iter().filter(|host| *host != down)))?;
         let key = self.pick(&self.oracle.keys_of(group))?;
 
-        // A busy pool keeps the leader from sending a further snapshot.
+        // Make the leader's job pool busy, so that it cannot send another snapshot.
         self.facts.busy_pool.set(Some((down, 1_000)));
         self.facts.held.replace([behind].into());
         until(|| self.host(behind).is_none()).await;
@@ -224,8 +227,9 @@ impl Context {
         Some(())
     }
 
-    /// Returns when a replica on `host` has lost its state, or when the host's replica of `group` has got a state. May
-    /// return earlier if the replica of `group` has installed a snapshot, and has yet to recover from it.
+    /// Waits until some replica on `host` has lost its state and returns that group, or until the host's replica of
+    /// `group` has loaded a state and returns `group`. May return earlier if that replica has installed a snapshot but
+    /// not yet recovered from it.
     async fn await_weakness(&self, group: GroupId, host: HostId) -> GroupId {
         let (start, patience_nanos) = (self.now(), self.rng().below(OUTCOME_NANOS));
         let replica = |group| self.host(host).and_then(|host| host.shared.group(group));
@@ -287,7 +291,7 @@ impl Context {
         flaw.or((members.voters.len() < VOTERS).then_some(Flaw::TooFewVoters))
     }
 
-    /// Makes the repairs that no controller makes.
+    /// Repairs a flaw, unless the run's controller will repair it.
     async fn repair(&self, group: GroupId, flaw: Flaw) -> Option<()> {
         let (members, host) = (self.newest_members(group)?, self.pick(&self.hosts())?);
         let (placement, after, timeout) = (host.node.placement(), Some(members.change_id), self.timeout());

@@ -57,7 +57,7 @@ impl Context {
         match export.filter(|_| self.has(Feature::Exports)) {
             Some(export) => {
                 let files = backup.files.within(export.export_dir(&backup.files.dir));
-                // A range names its key space, and so its factory.
+                // A range's export names its key space, which determines the factory, so no factory needs to be passed.
                 (files, if self.is_extension { options } else { options.factory(MACHINE) })
             }
             None => (backup.files.clone(), options),

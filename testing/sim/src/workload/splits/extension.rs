@@ -72,7 +72,7 @@ impl Context {
             roll_back();
         };
         self.found_anew(backup, roll_back).await;
-        // The backup may be older than the run's short repair delay.
+        // Set the policy again, since the backup may predate the run's change to a short repair delay.
         self.set_policy().await;
     }
 

@@ -1,5 +1,6 @@
-//! Checks that health tells the truth once the faults have healed: health reports a group exactly if the group lacks
-//! its voters, its spread or its state. The truth is read from the hosts' memory, and not from their reports.
+//! Checks the cluster's health report once the faults have healed. It must report a group exactly if the group lacks
+//! voters, is badly spread over zones, or has a replica without state. The true state is read from the hosts' memory,
+//! and not from their reports.
 
 use super::Context;
 use super::catalog::RETRY_NANOS;
@@ -18,13 +19,14 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// A voter that does not run or has no state, with the membership that names it, and its host.
 type Flaw = (GroupId, GroupEpoch, Index, ReplicaId, Option<HostId>);
 
-/// The zone of a host in a run that has zones. Any three consecutive hosts are spread.
+/// The zone of a host in a run that has zones. Any three consecutive hosts are in three different zones.
 pub(super) fn zone_of(host: HostId) -> String {
     format!("zone-{}", host.0 % ZONES)
 }
 
 impl Context {
-    /// Checks health once while the cluster repairs itself. A flaw that outlasts the call must be in its findings.
+    /// Checks the health report once while the cluster repairs itself. A flaw that exists both before and after the
+    /// call must be in the report's findings.
     pub(super) async fn check_flaws_are_reported(&self) -> Option<()> {
         self.pause(RETRY_NANOS).await;
         let before = Some(self.flaws()).filter(|flaws| !flaws.is_empty())?;
@@ -40,8 +42,8 @@ impl Context {
         Some(())
     }
 
-    /// Checks health once while the cluster repairs itself. A group that lacks voters or has lost its spread must be an
-    /// error.
+    /// Checks the health report once while the cluster repairs itself. A group that lacks voters, or is no longer
+    /// spread over all zones, must be reported as an error.
     pub(super) async fn check_shortfalls_are_reported(&self) -> Option<()> {
         self.pause(RETRY_NANOS).await;
         let (before, host) = (self.settled_members(), self.pick(&self.hosts())?);
@@ -58,7 +60,8 @@ impl Context {
         }
         let lasting = self.settled_members().into_iter().filter(|(group, now)| before.get(group) == Some(now));
         for (group, (epoch, members)) in lasting {
-            // The policy is what the catalog has recorded, which follows a recovery or a split only after a moment.
+            // Take the required number of voters from the catalog's record. That record lags briefly after a recovery
+            // or a split, so use it only if it matches the current epoch and membership.
             let lacks_voters = recorded.get(&group).is_some_and(|record| {
                 (record.epoch, record.change_id) == (epoch, members.change_id)
                     && usize::from(record.voters) > members.voters.len()
@@ -90,7 +93,8 @@ impl Context {
         self.oracle.live_groups().into_iter().filter_map(settled).collect()
     }
 
-    /// Whether health says that it lacks the catalog, and that none of the group's hosts is up.
+    /// Whether the health report cannot know of the group: it says that the catalog is missing or unavailable, and that
+    /// none of the group's hosts is up.
     fn is_hidden(&self, health: &Health, group: GroupId) -> bool {
         let kinds = [FindingKind::NoCatalog, FindingKind::NoCluster, FindingKind::CatalogUnavailable];
         let is_up = |id| health.hosts.iter().any(|host| host.host == id && host.condition == HostCondition::Up);
@@ -144,7 +148,8 @@ impl Context {
         flaws
     }
 
-    /// Whether a running host that is not retired is in a zone with two voters fewer than another zone.
+    /// Whether the group could be spread better: some running host without a replica is in a zone that has at least two
+    /// fewer of its voters than another zone.
     fn is_crowded(&self, asked: &RunningHost, health: &Health, group: GroupId) -> bool {
         if asked.node.rpc().directory().iter().all(|entry| entry.zone.is_none()) {
             return false;

@@ -1,7 +1,8 @@
-//! Hosts that start on empty directories or in another cluster, and that the catalog and the handshake keep harmless.
+//! Operator mistakes that start hosts on empty directories or with another cluster's ID. The catalog and the handshake
+//! must make these mistakes harmless.
 //!
-//! Checked: hosts without their data begin nothing, although they run their usual start-up code, and a host of another
-//! cluster exchanges no frame.
+//! Checked: hosts without their data create no cluster and no group, although they run their usual start-up code, and a
+//! host of another cluster exchanges no frame.
 
 use super::application::first_members;
 use super::catalog::{LEDGER, Ledgers, RETRY_NANOS, SUBJECT};
@@ -44,7 +45,8 @@ impl Context {
         BTreeSet::new()
     }
 
-    /// The catalog keeps its quorum, and so it is the catalog that must refuse the host's seats.
+    /// Wipes one host while the catalog keeps its quorum. It is then up to the catalog to stop the host from creating
+    /// its initial members a second time.
     async fn wipe_one_host(&self) -> BTreeSet<HostId> {
         let mut hosts = Vec::from_iter(self.all_hosts());
         if self.starts_by_hand() {
@@ -78,13 +80,14 @@ impl Context {
         self.facts.runs_wiped.set(false);
     }
 
-    /// Whether the hosts that [run wiped](Self::run_wiped) have had all replicas of the group.
+    /// Whether every replica of the group was on the hosts that now [run wiped](Self::run_wiped).
     pub(super) fn is_wiped_out(&self, group: GroupId) -> bool {
         let lacks = |host: &RunningHost| host.shared.hosted_replica(group).is_none_or(|replica| replica.is_blank());
         self.facts.runs_wiped.get() && self.hosts().iter().all(lacks)
     }
 
-    /// The other hosts stay down, so that nothing tells the empty hosts of their cluster.
+    /// Starts a majority of the hosts on empty disks. The other hosts stay down, so that the empty hosts cannot learn
+    /// that their cluster exists.
     async fn start_without_volumes(&self) {
         let count = self.rng().between(self.host_count / 2 + 1, self.host_count);
         let empty = self.draw_hosts(count);
@@ -109,7 +112,8 @@ impl Context {
         self.oracle.timelines().begin(hosts);
     }
 
-    /// Does what a program or an operator may do at each start, or on a finding's advice.
+    /// Tries to create a cluster and groups on an empty host, as a program might at each start, or an operator on the
+    /// advice of a health finding.
     async fn try_to_begin(&self, id: HostId, members: &BTreeSet<HostId>) -> Option<()> {
         let (host, timeout) = (self.outsider(id)?, self.timeout());
         let lost = self.all_hosts().filter(|host| !members.contains(host));
@@ -133,9 +137,10 @@ impl Context {
         }
     }
 
-    /// The host keeps its directory, and only claims another ID. So the checkers see a partition.
+    /// Runs one host with another cluster's ID for a while. The host keeps its directory, so to the checkers this looks
+    /// like a network partition.
     async fn run_foreign_host(&self) {
-        // An empty host would rightly talk to the foreign host.
+        // Wait until every host knows its cluster, since a host without one is allowed to talk to the foreign host.
         let has_cluster = |id| self.host(id).is_some_and(|host| host.cluster().record().is_some());
         self.wait_until(|| self.all_hosts().all(has_cluster)).await;
         let id = HostId(self.rng().between(1, self.host_count));

@@ -26,7 +26,7 @@ impl Context {
         let heirs = |group| self.oracle.heirs(&saved.history, group);
         let group = self.pick(&Vec::from_iter(self.oracle.groups().into_iter().filter(|id| heirs(*id).is_some())))?;
         self.pause_requests().await;
-        // A split that has timed out may still add an heir.
+        // Recompute the owners of the group's keys each time, since a split that has timed out may still add one.
         while let Some(heirs) = heirs(group) {
             if let Some(&heir) = heirs.iter().find(|heir| self.oracle.deletion(**heir).is_none()) {
                 self.refuse_and_delete(&saved, group, heir).await;
@@ -52,7 +52,8 @@ impl Context {
         Some(())
     }
 
-    /// Takes a backup, some of whose groups may no longer own all their keys.
+    /// Takes a backup and then splits a group, so that the group may no longer own all the keys that it has in the
+    /// backup.
     pub(super) async fn back_up_before_a_split(&self) -> Option<Rc<SavedBackup>> {
         let saved = self.take_complete_backup().await?;
         self.halve(self.oracle.owner(self.any_key())).await;
@@ -79,7 +80,8 @@ impl Context {
         self.all_hosts().all(lacks)
     }
 
-    /// Follows a recovery's remedy for a gone group. After any other failure, the next recovery names the group again.
+    /// Restores a group that a recovery has reported as gone, or deletes it if other groups own its keys. After any
+    /// other failure, the next recovery reports the group again.
     pub(super) async fn restore_or_delete(&self, saved: &SavedBackup, group: GroupId) {
         self.oracle.unchecked_group(group);
         match self.restore_online(saved, group).await {

@@ -32,9 +32,9 @@ impl Context {
         }
     }
 
-    /// Describes the root group. In a shared store, it always has the first command.
+    /// Describes the root group. In a shared store, it is always created with `FIRST_COMMAND`, which claims its keys.
     pub(super) fn root(&self, has_command: bool) -> NewGroup {
-        // A recovery loses hosts from the third on.
+        // A recovery destroys hosts with IDs of 3 and up, so runs with recoveries shift the root's hosts up by one.
         let first = 1 + u64::from(self.has(Feature::Recovery));
         let root = NewGroup::new(ROOT, MACHINE, (first..first + self.host_count.min(VOTERS)).map(HostId));
         if has_command || self.shares_store { root.first_command::<ShardMachine>(&FIRST_COMMAND) } else { root }
@@ -86,7 +86,7 @@ impl Context {
         self.split(&self.any_replica(self.oracle.owner(key))?, GroupId(self.fresh_number()), key).await.map(drop).ok()
     }
 
-    /// Moves the keys from `key` on to `child`.
+    /// Splits `parent`, so that `key` and all higher keys move to `child`.
     pub(crate) async fn split(
         &self,
         parent: &Arc<GroupShared>,
@@ -121,11 +121,13 @@ impl Context {
         let (group, members) = (replica.group, replica.membership());
         let (host, after, timeout) = (self.pick(&self.hosts())?, Some(members.change_id), self.timeout());
         let free = self.free_host(&members);
-        // Any three voters serve without one host. A group with a witness may be unable to serve.
+        // Mixed runs add no members. They need every group to survive the loss of one host, which three voters do but a
+        // group with a witness may not.
         let adds = !self.is_mixed && self.rng().chance(400);
         let request = match free {
             Some(to) if adds => {
-                // After the loss of a leader, a witness that has its last entry may block every election.
+                // Add no witness if a host may be wiped: after the loss of a leader, a witness that alone has its last
+                // entry may block every election.
                 let kind = if members.voters.len() > 1 && self.wiped.is_none() {
                     ReplicaKind::Witness
                 } else {

@@ -1,7 +1,7 @@
 //! Reads of every kind at any replica of the sharded store: in bursts, while a replica catches up, and from the waker
 //! of a write, in the middle of the round that completes it.
 //!
-//! Invariant: no read waits for an earlier read, so a replica meets new reads in every state that it passes through.
+//! Invariant: no read waits for an earlier read, so new reads reach a replica in every state that it passes through.
 
 use super::context::{RunningHost, next_poll, until};
 use super::eager::when_woken;
@@ -117,7 +117,8 @@ impl Context {
                 Some(applied) => applied.await?,
                 None => drop(committed.await.ok()?),
             }
-            // The waker can run after the reader's host has lost power, and its storage has fallen back.
+            // Skip the read if the reader's process has ended. This waker can run after its host has lost power and its
+            // storage has reverted to the last sync.
             if life.strong_count() > 0
                 && let Some(Length(Some(len))) = read(&reader, kind, command.key, reader.deadline_after(timeout)).await
             {
@@ -139,7 +140,7 @@ impl Context {
         self.pick(&Vec::from_iter(kinds.into_iter().filter(|(feature, _)| self.has(*feature)).map(|(_, kind)| kind)))
     }
 
-    /// Begins a read that must reach `floor`, if that is known.
+    /// Starts a read. If `floor` is known, the read must see at least that many writes.
     fn spawn_read(&self, replica: &Arc<GroupShared>, kind: Kind, key: u8, floor: Option<Floor>) {
         let (context, replica) = (self.clone(), Arc::clone(replica));
         self.spawn(async move {

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 /// The mean time between two requests of a caller.
 const REQUEST_NANOS: u64 = 30 * MILLI;
-/// The age of the writes that a bounded read must see.
+/// A bounded read must see every write that is at least this old.
 const BOUND_NANOS: u64 = 40 * MILLI;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -174,8 +174,8 @@ impl<S: Shards> Caller<S> {
         let (group, floor) = (self.routes[usize::from(key)], context.oracle.floor(key));
         let (timeout, was_used, query) = (context.timeout(), context.oracle.has_written(group), key.into());
         let outcome = if context.has(Feature::BoundedReads) && context.rng().chance(500) {
-            // The first read lets the replica answer the second read by itself. The replica's clock may be slower by up
-            // to 5.5 %.
+            // The first read brings the replica up to date, so that it can answer the second read locally. The bound is
+            // reduced because the replica's clock may be up to 5.5 % slow.
             let bound = Duration::from_nanos(BOUND_NANOS * 93 / 100);
             let end = context.now().plus_nanos(BOUND_NANOS);
             context.pause(BOUND_NANOS / 2).await;
@@ -200,7 +200,7 @@ impl<S: Shards> Caller<S> {
         self.routes[usize::from(key)] = self.context.oracle.owner(key);
     }
 
-    /// `was_used`: the group had applied a write before the request began.
+    /// Checks a failed request. `was_used` says whether the group had applied a write before the request began.
     fn failed(&mut self, key: u8, error: &ClientError, was_used: bool, floor: Floor) {
         use ClientErrorKind::*;
         let oracle = &self.context.oracle;

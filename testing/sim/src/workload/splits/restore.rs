@@ -14,12 +14,12 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 
-/// Faults may keep every backup from being complete.
+/// The most attempts to take a complete backup. The limit is needed because faults may make every attempt incomplete.
 const BACKUP_ATTEMPTS_MAX: usize = 6;
-/// The mean length of the history that a restore undoes.
+/// The mean time between a backup and its restore. The restore undoes the writes of that time.
 pub(super) const UNDONE_NANOS: u64 = 400 * MILLI;
 
-/// A complete backup, and the reference history that it has.
+/// A complete backup, and the oracle's reference history as of that backup.
 pub(crate) struct SavedBackup {
     pub(super) backup: Backup,
     pub(super) history: Checkpoint,
@@ -72,7 +72,8 @@ impl Context {
         }
     }
 
-    /// Work on a stopped host takes no simulated time, but no frame outlasts the real work.
+    /// Drops all frames in flight. Offline work on a stopped host takes no simulated time, but in reality it takes
+    /// longer than any frame stays in flight.
     pub(super) fn drop_frames(&self) {
         self.all_hosts().for_each(|one| (1..one.0).for_each(|other| self.network.reset(one, HostId(other))));
     }

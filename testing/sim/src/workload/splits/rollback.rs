@@ -1,7 +1,8 @@
 //! Rolls a group back while its clients and operators go on, and often crashes the caller or a member.
 //!
 //! Checked: a rollback that has begun is never repeated, and finishes by itself. The new epoch appears only once every
-//! old replica has stopped, and has exactly the writes of the backup. Any other rollback leaves the group as it was.
+//! old replica has stopped, and has exactly the writes of the backup. A rollback that fails before it has begun leaves
+//! the group unchanged.
 
 use super::backup::{Backup, Files};
 use super::catalog::{LONG_TIMEOUT, RETRY_NANOS};
@@ -16,10 +17,11 @@ use longboat_raft::{GroupEpoch, GroupId, HostId, Time};
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// Rollbacks in 1,000 during which a host crashes, and the crashes in 1,000 that hit the caller.
+/// How many of 1,000 rollbacks include a host crash, and how many of 1,000 such crashes hit the caller's host.
 const CRASH_PERMILLE: u32 = 700;
 const CALLER_PERMILLE: u32 = 700;
-/// The crashes in 1,000 that wait until an old replica refuses requests, so that the catalog has recorded the rollback.
+/// How many of 1,000 crashes are delayed until an old replica refuses requests, which shows that the catalog has
+/// recorded the rollback.
 const AIMED_PERMILLE: u32 = 750;
 
 /// A rollback of a group of the sharded store, whose new epoch has not appeared yet.
@@ -41,7 +43,8 @@ impl Context {
             Some(saved) => saved,
             None => self.back_up_before_a_split().await?,
         };
-        // A group that has split since must be refused. That is the less interesting case.
+        // The rollback of a group that has split since the backup must be refused. That case is less interesting, so
+        // pick it rarely.
         let accepts_splits = self.rng().chance(150);
         let fits = |group: &GroupId| {
             self.oracle.heirs(&saved.history, *group).is_some_and(|heirs| accepts_splits || heirs == [*group].into())
@@ -58,8 +61,8 @@ impl Context {
         Some(())
     }
 
-    /// Rolls back a range of an extension. Returns when the range's new epoch has appeared, or `None` if the range's
-    /// keys have changed.
+    /// Rolls back a range of an extension. Returns the time at which the range's new epoch appeared, or `None` if the
+    /// range's keys have changed.
     pub async fn roll_back_range(&self, backup: &Backup, group: GroupId) -> Option<Time> {
         let (ended, (files, options)) = (self.current_epoch(group).await, self.draw_source(backup, group));
         self.oracle.unchecked_group(group);
@@ -112,7 +115,8 @@ impl Context {
                 .groups
                 .get(&group)
                 .is_some_and(|record| record.state == GroupState::Live && record.epoch > ended)
-                // The rollback may have ended between the reads of the records and of the locks.
+                // Check the hosts too, since the rollback may have ended after the catalog's records were read and
+                // before its locks were.
                 || self.stored_epochs(group).iter().any(|epoch| *epoch > ended);
             match outcome {
                 Some(Ok(_)) if !is_recorded => {
@@ -173,7 +177,8 @@ impl Context {
         }
     }
 
-    /// Returns the catalog once no rollback has its lock. No earlier call can then change the group any more.
+    /// Returns the catalog's contents once no rollback holds the catalog's lock. From then on, no earlier call can
+    /// change the group.
     async fn await_end_of_rollback(&self, group: GroupId) -> Contents {
         loop {
             let contents = self.read_catalog().await;

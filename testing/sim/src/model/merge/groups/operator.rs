@@ -9,7 +9,8 @@ use crate::model::merge::verdict::View;
 const ALL_KEYS: u8 = (1 << KEYS) - 1;
 
 impl Groups {
-    /// For a group that is deleted or gone, this is a restore from an export.
+    /// Recovers a group from its lagging survivor. For a group that is deleted or gone, this models a restore from an
+    /// export.
     pub(super) fn recover(&self, state: &mut State, group: usize, tail: Tail) -> Option<()> {
         let mut range = state.survivors[group]?;
         let mut replay = |id: usize, step| {
@@ -27,7 +28,8 @@ impl Groups {
                 if self.rules.has(Rule::ReplayedChildChecks) {
                     child.begin_epoch(state.epoch + 1, self.rules);
                 }
-                // Nothing ranks this child below the child of a committed split.
+                // The protocol cannot tell that this child is older than the child of a committed split, so its older
+                // rows are acceptable.
                 if state.children[group] != 0 {
                     state.accept_rows(&child, child.keys());
                 }
@@ -57,7 +59,8 @@ impl Groups {
         Some(())
     }
 
-    /// `None` unless the group is absent and in a backup. An operator restores nothing during `fill_gaps`.
+    /// Decides whether an online restore may bring the group back. `None` unless the group is absent and in a backup,
+    /// and also during `fill_gaps`, when an operator restores nothing.
     pub(super) fn admission(&self, state: &State, group: usize) -> Option<Admission> {
         let manifest = state.manifests[group].filter(|_| state.ranges[group].is_none() && !state.is_filling())?;
         let State { ranges, children, epochs, lost, .. } = state;
@@ -65,7 +68,8 @@ impl Groups {
         Some(census.decide(group, &state.survivors[group]?, manifest))
     }
 
-    /// A check that is under way cannot prefer the lost range's rows any more.
+    /// Loses a group. A check in progress can then no longer choose that group's rows, so older rows may return to
+    /// service.
     pub(super) fn lose(&self, state: &mut State, group: usize) {
         if state.any(RangeState::Checking) || state.verdicts.iter().flatten().any(|it| it.verdict != Verdict::Seal) {
             state.may_be_old = ALL_KEYS;
@@ -74,7 +78,7 @@ impl Groups {
         state.may_need_revival = true;
     }
 
-    /// A recovery gives a group this state, or finds it gone.
+    /// Records the result of a recovery: the group gets the state `range`, or is gone if that is `None`.
     fn replace(&self, state: &mut State, group: usize, range: Option<Range>) {
         state.ranges[group] = range;
         state.epoch += 1;

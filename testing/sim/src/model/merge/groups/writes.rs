@@ -1,4 +1,4 @@
-//! Which writes each key must have. Only the invariants read this, and no rule of the protocol.
+//! Tracks which writes each key must have. Only the invariants use this bookkeeping, and the protocol never does.
 
 use super::{Ranges, State};
 use crate::model::merge::range::{KEYS, Range, State as RangeState};
@@ -54,7 +54,7 @@ impl State {
         }
     }
 
-    /// Requires no more of these keys than the range has.
+    /// Lowers the write that is required of each of these keys to the one that `range` has.
     pub(super) fn accept_rows(&mut self, range: &Range, keys: impl Iterator<Item = u8>) {
         for key in keys.map(usize::from) {
             self.required[key] = self.required[key].min(range.rows[key]);
@@ -65,7 +65,7 @@ impl State {
         range.keys().map(usize::from).all(|key| range.rows[key] == self.written[key])
     }
 
-    /// Whether one of its keys is in service without the write that this range has.
+    /// Whether some key of `range` is now served by a copy that lacks the write which `range` has for it.
     pub(super) fn has_older_owner(&self, range: &Range) -> bool {
         let is_undone = |key: u8| self.undone[usize::from(key)] & (1 << range.rows[usize::from(key)]) != 0;
         range.keys().any(|key| self.servers(key) > 0 && is_undone(key))

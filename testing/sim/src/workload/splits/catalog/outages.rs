@@ -14,10 +14,11 @@ pub(super) const MAJORITY: [HostId; 3] = [VICTIM, HostId(4), HostId(5)];
 const OUTAGES: usize = 3;
 
 impl Context {
-    /// Returns once these hosts are down.
+    /// Takes these hosts down and keeps them down. Returns once they have stopped.
     pub async fn hold(&self, hosts: impl IntoIterator<Item = HostId>) {
         self.facts.held.borrow_mut().extend(hosts);
-        // A host that is closing is not listed, and still has its disk until the driver's next turn.
+        // Wait for the driver's next turn. A host that is shutting down is already missing from the list of running
+        // hosts, but uses its disk until then.
         self.pause(MILLI).await;
         self.wait_until(|| self.facts.held.borrow().iter().all(|host| self.host(*host).is_none())).await;
     }
@@ -29,7 +30,8 @@ impl Context {
         self.facts.held.borrow_mut().remove(&host);
     }
 
-    /// Waits for the operators' requests under way. An initialization needs all hosts that it has met.
+    /// Waits for the operators' requests in progress. Call this before stopping hosts, since an initialization cannot
+    /// finish without every host that it has contacted.
     pub(crate) async fn await_initializations(&self) {
         self.pause_requests().await;
         self.resume_requests();
@@ -51,7 +53,8 @@ impl Context {
         }
     }
 
-    /// The final check finds the group if this creation happens, now or later.
+    /// Tries to create a group while the catalog has no quorum. If the creation takes effect, now or later, the final
+    /// check finds the unexpected group.
     async fn create_without_a_quorum(&self) -> Option<()> {
         let host = self.any_host()?;
         let catalog = self.replicas(host.cluster().record()?.group);
@@ -118,7 +121,8 @@ impl Context {
                 break backup;
             }
         };
-        // Without the victim, the catalog's leader repeats the deletion while the restore begins.
+        // If the victim is down, the deletion stays incomplete, so the catalog's leader is still retrying it when the
+        // restore begins.
         if self.rng().chance(500) {
             self.hold([VICTIM]).await;
         }

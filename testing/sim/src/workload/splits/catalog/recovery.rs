@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 type Impaired = RefCell<BTreeSet<GroupId>>;
 
 impl Context {
-    /// Returns the lost hosts. Operators pause meanwhile, and clients do not.
+    /// Loses some hosts for good, recovers the cluster, and returns the lost hosts. Operators pause meanwhile, and
+    /// clients do not.
     pub(crate) async fn lose_and_recover(&self) -> BTreeSet<HostId> {
         self.await_catalog_voters().await;
         let backup = if self.features.with_catalog(Feature::OnlineRestores) {
@@ -57,7 +58,7 @@ impl Context {
         lost
     }
 
-    /// Returns once hosts may be lost.
+    /// Waits until the root group exists and any catalog has enough voters to survive the loss of a host.
     pub async fn await_catalog_voters(&self) {
         self.awaits("the catalog does not get its voters".to_owned());
         self.wait_until(|| self.can_lose_victim()).await;
@@ -67,7 +68,8 @@ impl Context {
     /// Stops two or three hosts for good, pauses the operators, and returns those hosts.
     pub async fn lose_hosts(&self) -> BTreeSet<HostId> {
         let lost = self.draw_lost_hosts();
-        // Hosts that have all just begun on empty directories could not tell that the cluster has had a catalog.
+        // Wait until a surviving host knows of the catalog. If all survivors had just started on empty directories,
+        // they could not tell that the cluster ever had one.
         self.awaits(format!("only the hosts {lost:?} know of the catalog"));
         let knows_catalog =
             |host: &RunningHost| !lost.contains(&host.shared.config.host) && host.cluster().record().is_some();
@@ -93,8 +95,8 @@ impl Context {
             self.awaits(format!("host {host} returns, and is to learn that it is lost"));
             self.facts.held.borrow_mut().remove(&host);
             self.wait_until(|| self.facts.refused.borrow().contains(&host) || self.is_like_new(host, lost)).await;
-            // The groups of the returned host have no quorum, and are to be given up like the groups of the other lost
-            // hosts. An empty host would get voters, and lose them when it is wiped again.
+            // Stop the returned host again. Its groups have no quorum, and must be given up like those of the other
+            // lost hosts. If it is empty, it would be given voters, and lose them when it is wiped again.
             if self.host(host).is_some_and(|host| self.is_mixed || !host.shared.registry.groups().is_empty()) {
                 self.hold(lost.clone()).await;
             }
@@ -117,8 +119,8 @@ impl Context {
         self.wait_until(|| self.facts.to_wipe.borrow().is_empty()).await;
     }
 
-    /// A cluster with ordinary groups loses none of their hosts. A cluster that can restore a group often loses all
-    /// hosts of that group.
+    /// Picks the hosts to lose. Hosts of ordinary groups are spared. If the run can restore groups online, all hosts of
+    /// one group are often picked.
     fn draw_lost_hosts(&self) -> BTreeSet<HostId> {
         if self.features.with_catalog(Feature::OnlineRestores) && self.rng().chance(500) {
             let voters = self.voter_hosts(self.any_group());
@@ -131,9 +133,9 @@ impl Context {
         if self.has(Feature::Repeats) { self.draw_hosts(lost.len() as u64) } else { lost }
     }
 
-    /// Whether a lost host's store looks like a new store. This requires that no survivor has seen the store, and that
-    /// the host's groups cannot have reported it. Such groups are restored and name no store, or are lost entirely in a
-    /// cluster without a catalog.
+    /// Whether the cluster cannot tell a lost host's store from a new one. That is so if no survivor has seen the
+    /// store, and none of the host's groups can have revealed its ID. A group cannot reveal the ID if it was restored
+    /// and its membership names no store, or if it was lost entirely in a cluster without a catalog.
     fn is_like_new(&self, host: HostId, lost: &BTreeSet<HostId>) -> bool {
         let Some(RunningHost { shared, .. }) = self.host(host) else { return false };
         let ban = (host, shared.incarnations.store());
@@ -163,7 +165,7 @@ impl Context {
             self.awaits(format!("the recovery gave {report:?}"));
             let is_impaired = |outcome| matches!(outcome, RecoveryOutcome::MayHaveLostWrites | RecoveryOutcome::Gone);
             impaired.borrow_mut().extend(report.groups.iter().filter(|g| is_impaired(g.outcome)).map(|g| g.group));
-            // A group that is given up leaves a gap.
+            // Judge by the groups alone, since a group that was given up leaves a gap in the key space.
             let all_serve = report.groups.iter().all(|group| group.reason.is_none());
             if all_serve && report.used_catalog == self.has(Feature::Catalog) {
                 let recoveries = &mut self.outcomes.borrow_mut().recoveries;
@@ -185,7 +187,7 @@ impl Context {
         if reasons().any(|reason| reason.contains("init --rebuild")) {
             return self.rebuild(report.lost.iter().copied().collect()).await;
         }
-        // A deletion needs the catalog.
+        // Deleting a group needs the catalog, so wait until the catalog itself is recovered.
         if report.groups.iter().any(|group| Some(group.group) == report.catalog && group.reason.is_some()) {
             return;
         }
@@ -194,7 +196,7 @@ impl Context {
             let is_gone = report.groups.iter().any(|it| it.group == group && it.outcome == RecoveryOutcome::Gone);
             is_gone && is_saved(group)
         };
-        // The groups that the backup lacks go first: their parents will own their keys again.
+        // First delete the groups that the backup lacks, because their restored parents will own their keys again.
         let mut groups = Vec::from_iter(reasons().filter_map(named));
         groups.sort_by_key(|group| is_restorable(*group));
         for group in groups {
