@@ -365,8 +365,8 @@ pub mod sharding {
 /// A group with an on-disk state machine loses its cursors if only one member has the state, and that member's newest
 /// snapshot is unreadable.
 ///
-/// If `streams.backlog_bytes_max` is set, the health check warns when the backlog reaches half of that limit. Cursors
-/// with the same name count together. A cursor can expire only while its group has a quorum.
+/// If `streams.backlog_bytes_max` is set, the health check warns when the backlog reaches half of that limit. The
+/// backlogs of cursors with the same name are added together. A cursor can expire only while its group has a quorum.
 pub mod streams {
     pub use longboat_cluster::stream::{
         Change, ChangePage, ChangeStream, Cursor, CursorCall, CursorOptions, Gap, StreamError,
@@ -378,7 +378,7 @@ pub mod streams {
 ///
 /// # Exports
 ///
-/// An export is a self-contained directory with the state of one group. It holds every write that was acknowledged
+/// An export is a self-contained directory with the state of one group. It contains every write that was acknowledged
 /// before it was requested. If the group has no quorum, `allow_stale` exports what the local replica has applied.
 ///
 /// An export from a stopped host copies the newest snapshot, so it does not work for on-disk state machines.

@@ -102,7 +102,7 @@ impl DiscoveryOptions {
         within("discovery.gossip_interval_ms", self.gossip_interval_ms, 10, 60_000)
     }
 
-    /// Checks the settings that depend on the host's.
+    /// Checks the discovery settings whose validity depends on the host's configuration.
     pub(crate) fn validate_for(&self, host: &NodeHostConfig) -> Result<(), ConfigError> {
         if let Some((id, address)) = self.peers.iter().find(|(id, _)| host.peers.contains_key(id)) {
             return invalid("discovery.peers", format!("{id}={address}"), "this host is also in host.peers");

@@ -12,7 +12,7 @@ use std::time::Duration;
 /// assert_eq!(longboat::parse_duration("90"), None);
 /// ```
 pub fn parse_duration(mut text: &str) -> Option<Duration> {
-    // humantime panics if the carry of a sum overflows, so it gets one term at a time.
+    // `humantime` can panic on an overflow while it adds up terms such as `1h 30m`, so pass it one term at a time.
     let mut sum = Duration::ZERO;
     loop {
         let unit = text.find(char::is_alphabetic).unwrap_or(text.len());

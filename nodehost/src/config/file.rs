@@ -1,6 +1,6 @@
 //! Reads a host's configuration from a TOML file: units, relative paths, and errors with their line.
 //!
-//! The field names decide the units, so a new setting needs no code here.
+//! A field's unit is derived from its name (`ms` or `bytes`), so a new setting needs no parsing code here.
 
 use crate::config::discovery::DiscoveryOptions;
 use crate::config::duration::parse_duration;
@@ -114,17 +114,17 @@ struct Tables {
 /// The most mistakes that are reported for one file.
 const MISTAKES_MAX: usize = 16;
 
-/// A message, and the byte of the file that it is about.
+/// The byte offset of a problem in the file, if known, and the problem's message.
 type Problem = (Option<usize>, String);
 
-/// What the file sets, and where.
+/// The fields that the configuration file sets, and their positions in the file.
 #[derive(Default)]
 struct Fields {
     /// The dotted name of each key, and the bytes from that key to the end of its value. Tables precede their fields.
     spans: Vec<(String, Range<usize>)>,
-    /// The digits that stand for each quantity with a unit, by the first byte of its value.
+    /// The plain number that replaces each value with a unit, such as `"10s"`, keyed by the value's byte offset.
     numbers: BTreeMap<usize, String>,
-    /// The entries of `[host.peers]` that are DNS names, with the first byte of each.
+    /// The entries of `[host.peers]` that are DNS names, each with its byte offset in the file.
     named_peers: Vec<(usize, HostId, Address)>,
 }
 
@@ -241,7 +241,7 @@ impl ConfigFile {
 }
 
 impl Fields {
-    /// Records the fields of a table, and converts its quantities.
+    /// Records the position of each field of a table, and converts values with a unit to plain numbers.
     fn visit(&mut self, prefix: &str, table: &DeTable<'_>) -> Result<(), Problem> {
         for (key, value) in table {
             let (start, key) = (key.span().start, key.get_ref());
@@ -250,18 +250,18 @@ impl Fields {
             if matches!(&*name, "group.group" | "group.replica") {
                 return Err(problem("must not be set, because [group] applies to all groups"));
             }
-            // `2` and `02` are different keys, but one would silently replace the other.
+            // `2` and `02` are different TOML keys for the same host ID, so one entry would silently replace the other.
             let peer = key.parse::<u64>().ok().filter(|id| id.to_string() == *key);
             if prefix.ends_with(".peers.") && peer.is_none() {
                 return Err(problem("the key must be a host ID, in decimal without leading zeros"));
             }
             self.spans.push((name.clone(), start..value.span().end));
             match value.get_ref() {
-                // No setting is nested more deeply.
+                // Descend only into the top-level tables and the peer tables, because no setting is nested more deeply.
                 DeValue::Table(table) if prefix.is_empty() || matches!(&*name, "host.peers" | "discovery.peers") => {
                     self.visit(&format!("{name}."), table)?;
                 }
-                // The deserializer would fill a table's fields from a list, in their order.
+                // Refuse a list in place of a table: the deserializer would assign its items to the fields by position.
                 _ if prefix.is_empty() && hints::tables().get(&name).is_some() => {
                     return Err(problem(&format!("must be a table, written as [{name}]")));
                 }
@@ -281,7 +281,7 @@ impl Fields {
         Ok(())
     }
 
-    /// Replaces quantities by their numbers.
+    /// Replaces each value that has a unit, such as `"10s"`, with the plain number that `visit` computed.
     fn substitute<'a>(&'a self, table: &mut DeTable<'a>) {
         for (_, value) in table.iter_mut() {
             match (self.numbers.get(&value.span().start), value.get_mut()) {
@@ -292,7 +292,7 @@ impl Fields {
         }
     }
 
-    /// Removes the peers that [`NodeHostConfig::peers`] cannot hold.
+    /// Removes the peers whose address is a DNS name, because [`NodeHostConfig::peers`] holds only IP addresses.
     fn remove_named_peers(&self, root: &mut DeTable<'_>) {
         if let Some(DeValue::Table(host)) = root.get_mut("host").map(|host| host.get_mut())
             && let Some(DeValue::Table(peers)) = host.get_mut("peers").map(|peers| peers.get_mut())
@@ -334,7 +334,8 @@ impl Fields {
     }
 }
 
-/// Describes a syntax error. A no-break space, as in text copied from a web page, is an invisible cause.
+/// Describes a syntax error. Adds a hint if the line has a no-break space, as text copied from a web page may, because
+/// the author cannot see that character.
 fn syntax_problem(text: &str, error: &toml::de::Error) -> Problem {
     let at = error.span().map(|span| span.start);
     let line = at.and_then(|at| text.lines().nth(text.get(..at)?.matches('\n').count()));

@@ -5,11 +5,11 @@ use crate::config::tls::TlsOptions;
 use crate::config::{GroupConfig, NodeHostConfig};
 use serde_json::{Value, json};
 
-/// What a field in milliseconds takes.
+/// Describes the valid values of a field in milliseconds, for error messages.
 pub(crate) const TIME: &str = r#"whole milliseconds, such as 250, "250ms" or "10s""#;
-/// What a field in bytes takes.
+/// Describes the valid values of a field in bytes, for error messages.
 pub(crate) const SIZE: &str = r#"a size in bytes, such as 4096, "64MiB" or "1GB""#;
-/// The least Jaro-Winkler similarity of a suggestion.
+/// The minimum Jaro-Winkler similarity between a misspelled name and the name that is suggested for it.
 const SIMILARITY_MIN: f64 = 0.8;
 
 /// Whether `unit` is a word of the field's name.
@@ -17,7 +17,7 @@ pub(crate) fn has_unit(field: &str, unit: &str) -> bool {
     field.split(['.', '_']).any(|word| word == unit)
 }
 
-/// Every table with its fields.
+/// Returns every table of a configuration file with its fields, as JSON.
 pub(crate) fn tables() -> Value {
     let mut tables = json!(HostOptions { tls: Some(TlsOptions::new("", "", "")), ..HostOptions::default() });
     (tables["host"], tables["group"]) = (json!(NodeHostConfig::default()), json!(GroupConfig::default()));
@@ -53,7 +53,8 @@ fn describe<'a>(field: &str, rust_type: &'a str) -> &'a str {
     }
 }
 
-/// `found` has the unknown name in backticks, and `known` all that are allowed in its place.
+/// Suggests a correction for an unknown name. `found` contains that name in backticks, and `known` lists the valid
+/// names in backticks.
 fn suggestion(found: &str, known: &str) -> Option<String> {
     let name = found.split('`').nth(1)?.to_lowercase();
     let known = || known.split('`').skip(1).step_by(2);

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::path::{Component, Path};
 use std::sync::LazyLock;
 
-/// The memory that the process should stay within.
+/// The environment variable that sets a memory limit for the process.
 pub(super) const VARIABLE: &str = "LONGBOAT_MEMORY_LIMIT";
 const LIMIT_BYTES_MIN: u64 = 64 << 20;
 
@@ -19,9 +19,9 @@ static CHOSEN: LazyLock<Result<Option<u64>, ConfigError>> =
 static LIMIT: LazyLock<Option<u64>> =
     LazyLock::new(|| read_limit(Path::new("/")).into_iter().chain(CHOSEN.clone().unwrap_or(None)).min());
 
-/// Has the hosts of this process trim the allocator near the limit.
+/// Makes the hosts of this process release the allocator's free memory when the process nears its memory limit.
 pub(crate) fn watch_heap() {
-    // Version 1 of cgroups has a number near 2^63 for no limit.
+    // Version 1 of cgroups reports "no limit" as a number near 2^63, so ignore such a number.
     LIMIT.filter(|limit| *limit < 1 << 60).into_iter().for_each(longboat_io::heap::set_limit);
 }
 
@@ -31,7 +31,7 @@ fn parse_limit(text: &str) -> Result<Option<u64>, ConfigError> {
     super::check(text.is_empty() || bytes.is_some(), VARIABLE, format!("{text:?}"), limit).map(|()| bytes)
 }
 
-/// Checks the environment's limit.
+/// Checks that the memory limit in the environment variable is valid.
 pub(super) fn validate() -> Result<(), ConfigError> {
     CHOSEN.clone().map(drop)
 }
@@ -53,7 +53,7 @@ const V1_LIMITS: [(&str, &str); 2] = [("memory.limit_in_bytes", ""), ("memory.st
 
 /// Returns the lowest limit of the process's cgroup and its ancestors, from the files under `root`.
 fn read_limit(root: &Path) -> Option<u64> {
-    // A path that is not UTF-8 must not hide the other lines.
+    // Decode lossily, so that one path that is not UTF-8 does not make the whole file unreadable.
     let read = |name| fs::read(root.join(name)).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let (cgroups, mounts) = (read("proc/self/cgroup")?, read("proc/self/mountinfo")?);
     mounts.lines().filter_map(|mount| limit_in_mount(root, mount, &cgroups)).min()
@@ -93,7 +93,8 @@ mod tests {
     const V2: &str = "42 36 0:38 / /cg rw,relatime shared:9 - cgroup2 cgroup2 rw,nsdelegate\n";
     const V1: &str = "37 36 0:33 / /cpu rw - cgroup cgroup rw,cpu\n40 36 0:36 / /cg rw - cgroup cgroup rw,memory\n";
 
-    /// The share in MiB of a budget from 16 MiB to 1 GiB, with these files in the mount point.
+    /// Returns the size in MiB of a budget that may range from 16 MiB to 1 GiB, if the cgroup mount contains the files
+    /// in `limits`.
     fn mebibytes(mounts: &str, cgroups: &str, limits: &[(&str, &str)]) -> u64 {
         let root = tempfile::tempdir().expect("a temporary directory");
         let process = [("proc/self/mountinfo".to_owned(), mounts), ("proc/self/cgroup".to_owned(), cgroups)];

@@ -13,7 +13,8 @@ use std::path::Path;
 /// The dotted name of a field, and what is wrong with it.
 pub(crate) type Mistake = (String, String);
 
-/// The paths must be as the file has them. Peers are named `peers.ID`, since two tables can hold them.
+/// Returns the likely mistakes. Relative paths in the settings must not have been resolved yet. A peer's field is
+/// reported as `peers.ID`, without its table, since two tables can list peers.
 pub(crate) fn find(host: &NodeHostConfig, options: &HostOptions) -> Vec<Mistake> {
     let mut mistakes = paths(host, options);
     mistakes.extend(peers(host, options));
@@ -73,7 +74,7 @@ fn peers(host: &NodeHostConfig, options: &HostOptions) -> Vec<Mistake> {
         let why = if first != id {
             format!("also the address of host {first}")
         } else if id == host.host_id {
-            // All hosts may share one list.
+            // A host may list itself as a peer, so that all hosts can use the same list.
             return None;
         } else if reaches(&dialled, host.listen_address) || advertised.as_ref() == Some(&dialled) {
             "this host's own address".to_owned()

@@ -210,7 +210,8 @@ impl Default for NodeHostConfig {
 /// The default snapshot rate limit: a small share of disk and CPU capacity, so that request latency barely changes.
 const SNAPSHOT_BYTES_PER_S: u64 = 128 << 20;
 
-/// The on-disk state machines that one start opens at once. They mostly wait for the disk.
+/// The maximum number of on-disk state machines that one start call opens in parallel. Opening mostly waits for the
+/// disk.
 const OPENS_MAX: usize = 16;
 
 /// The maximum number of workers of each kind.

@@ -96,7 +96,7 @@ impl StreamOptions {
         }
     }
 
-    /// The size above which health warns.
+    /// The size of unacknowledged changes above which the health check warns.
     pub(crate) fn share_bytes(&self) -> u64 {
         match self.backlog_bytes_max {
             0 => memory_limit::share(8, 16 << 20..=256 << 20),

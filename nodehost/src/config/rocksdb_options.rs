@@ -1,4 +1,4 @@
-//! Checks an option string for the range store's RocksDB, as far as that needs no RocksDB.
+//! Checks an option string for the range store's RocksDB, as far as is possible without calling RocksDB.
 
 /// The options that change only speed and space. Other options can hide rows from scans, as `prefix_extractor` does, or
 /// delete rows, as `compaction_style` does. A star matches any suffix.
@@ -48,7 +48,7 @@ const ACCEPTED: &[&str] = &[
 const NOT_INTEGERS: &[&str] = &["_multiplier", "_ratio", "_cutoff", "_threshold", "_additional", "_opts"];
 const SEPARATORS: &str = "must have semicolons between its options";
 
-/// Checks all options but those in a value that begins with a brace.
+/// Checks the options in the string, except for options that are nested in a value that begins with `{`.
 ///
 /// # Errors
 /// The constraint that the string violates.

@@ -1,4 +1,5 @@
-//! The client of the admin socket and of the endpoint. It knows the framing, and no command.
+//! The client of the admin socket and of the endpoint. It implements the line protocol, but knows nothing about
+//! individual commands.
 
 use super::admin_socket::{SOCKET_NAME, with_address};
 use super::dial::dial_admin;

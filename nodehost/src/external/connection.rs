@@ -26,7 +26,7 @@ const UPKEEP_INTERVAL: Duration = Duration::from_millis(200);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long opening waits for the other hosts, once one has answered.
 const OTHERS_WAIT: Duration = Duration::from_millis(500);
-/// How long dropping waits for requests and sessions.
+/// How long dropping the connection waits for requests to finish and for sessions to close.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The connection of an *external client*: a process that uses a cluster but is not one of its hosts, such as a
@@ -204,7 +204,7 @@ fn await_hosts(
 
 impl Inner {
     fn close(&self, timeout: Duration) {
-        // A closure of the application may own the last handle.
+        // A closure of the application may drop the last handle on the poller thread, which must not wait for itself.
         let (may_wait, deadline) = (self.poller_id != thread::current().id(), after(timeout));
         let Some(poller) = self.poller.lock().take() else {
             wait_until(deadline, || !may_wait || self.is_stopped.load(Ordering::SeqCst));
@@ -214,7 +214,7 @@ impl Inner {
         self.roster.begin_closing();
         if may_wait {
             let left = deadline.saturating_duration_since(Instant::now());
-            // A session that stays open is evicted later.
+            // Ignore failures: the group eventually evicts a session that was not closed.
             self.client.clients().close_sessions(left).into_iter().for_each(|call| drop(call.wait()));
         }
         self.is_stopped.store(true, Ordering::SeqCst);

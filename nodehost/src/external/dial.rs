@@ -20,7 +20,8 @@ pub(super) fn dial_admin(address: &str, tls: Option<&RoleCredentials>, timeout: 
     dial::<Value>(address, tls, &Hello::Admin, timeout).map(|(lines, _)| lines)
 }
 
-/// Connects as an external client. A refusal that a retry would repeat has the kind `PermissionDenied`.
+/// Connects as an external client. If the host refuses the client and a retry would not help, the error has the kind
+/// `PermissionDenied`.
 pub(super) fn dial_client(
     address: &str,
     tls: Option<&RoleCredentials>,

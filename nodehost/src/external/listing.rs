@@ -14,7 +14,7 @@ pub(super) struct ListHosts;
 impl Method for ListHosts {
     const ID: u8 = 175;
     const IS_FOR_CLIENTS: bool = true;
-    /// `None` unless the host takes clients.
+    /// `None` if the host does not currently accept external clients.
     type Reply = Option<Listing>;
 }
 

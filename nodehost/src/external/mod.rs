@@ -1,12 +1,12 @@
 //! External clients: processes that use a cluster through its hosts' endpoints, and are not hosts themselves.
 //!
-//! `connection` is the client's handle, and its `roster` keeps it connected to every host of its `view`. Routing,
-//! sessions and retries are those of a host. `admin_client` sends an administrator's requests. `hello`, `wire` and
-//! `tls` are shared with the host's side. On a host, `service` runs the clients' connections, and tells them where the
-//! hosts are. Only `service` needs the feature `host`.
+//! `connection` is the client's handle, and its `roster` keeps it connected to every host of its `view`. An external
+//! client uses the same code for routing, sessions and retries as a host. `admin_client` sends an administrator's
+//! requests. `hello`, `wire` and `tls` are shared with the host's side. On a host, `service` runs the clients'
+//! connections, and tells them where the hosts are. Only `service` needs the feature `host`.
 //!
-//! Invariants: a client's sessions and cursors are its only durable records. A client uses only hosts of the cluster
-//! and timeline that it has met first.
+//! Invariants: the cluster durably stores nothing about a client except its sessions and cursors. A client uses only
+//! hosts of the cluster and timeline that it has met first.
 
 mod admin_client;
 pub(crate) mod admin_socket;
@@ -48,7 +48,7 @@ pub(crate) struct Welcome {
 /// The cluster and the timeline that a host serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// `None` without a catalog.
+    /// The cluster's ID, or `None` if the cluster has no catalog.
     cluster: Option<ClusterId>,
     timeline: TimelineId,
 }

@@ -3,7 +3,7 @@
 use crate::{Address, ClusterId, ConfigError, TlsError, TlsOptions};
 use std::time::Duration;
 
-/// The most endpoints that a connection begins with.
+/// The maximum number of endpoint addresses that the application can pass to a new connection.
 const ENDPOINTS_MAX: usize = 64;
 
 /// The settings of a [`Connection`](super::Connection).

@@ -1,4 +1,4 @@
-//! The upkeep that keeps an external client connected to each host.
+//! The background work that keeps an external client connected to each host.
 
 use super::dial::dial_client;
 use super::{ClusterView, ConnectOptions, HostConnection};
@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How often one host is asked for its listing, and all hosts are pinged.
+/// How often the client asks one host for the list of hosts, and pings all hosts.
 const LIST_INTERVAL: Duration = Duration::from_secs(2);
-/// The time for each step of a connection's handshake, and for a listing.
+/// The timeout of each step of a connection's handshake, and of a request for the list of hosts.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The bounds of the pause before an address is dialled again. Up to half of the pause is skipped at random.
 const REDIAL_MIN: Duration = Duration::from_millis(100);
@@ -45,7 +45,7 @@ struct Dial {
     pause: Duration,
     next_at: Option<Instant>,
     error: Option<String>,
-    /// The attempts in a row that were refused.
+    /// The number of consecutive connection attempts that were refused.
     refusals: u32,
 }
 
@@ -53,7 +53,7 @@ struct Dial {
 #[derive(Default)]
 pub(super) struct Upkeep {
     listed_at: Option<Instant>,
-    /// The host that was asked last.
+    /// A round-robin counter that selects which host is asked for the list of hosts.
     turn: usize,
 }
 
@@ -105,16 +105,17 @@ impl Roster {
         reached > hosts.len() / 2 || (reached, hosts.len()) == (1, 2)
     }
 
-    /// Whether the client needs a host that it may find only through a given address.
+    /// Whether the client must keep dialling its seed addresses to find hosts: it reaches too few hosts, or it does not
+    /// know the endpoint of an unreached host.
     fn is_searching(&self) -> bool {
         let is_lost = |(host, endpoint): (HostId, Option<Address>)| endpoint.is_none() && !self.is_reached(host);
         self.has_listing() && (!self.is_ready() || self.endpoints().into_iter().any(is_lost))
     }
 
-    /// Returns the addresses to dial: the endpoints of unconnected listed hosts, and all other given or learned
-    /// addresses that lead to no connected host. While the client searches for a host, the result also has each given
-    /// address that is not a host's endpoint. Such an address may be a load balancer or a DNS name, which can lead to
-    /// another host each time.
+    /// Returns the addresses to dial: the endpoints of unconnected listed hosts, and all other seed addresses and
+    /// learned addresses that lead to no connected host. While the client searches for a host, the result also includes
+    /// each seed address that is not a host's endpoint. Such an address may be a load balancer or a DNS name, which can
+    /// lead to another host each time.
     fn wanted(&self) -> HashSet<Address> {
         let is_missing = |host: &HostId| self.links.peer_level(*host).is_none();
         let listed = self.endpoints().into_iter().filter_map(|(host, address)| address.filter(|_| is_missing(&host)));

@@ -25,9 +25,9 @@ use std::time::{Duration, Instant, SystemTime};
 /// When a connection has buffered this many bytes, its further replies wait outside the buffer, and its further
 /// requests wait for their turn.
 const QUEUE_BYTES_MAX: usize = 256 << 10;
-/// How often the connections' memory is counted.
+/// How often the memory that client connections use is checked against the limit.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
-/// How often silent connections are closed, and some certificates are checked again.
+/// The interval between reviews. A review closes silent connections, and rechecks the client certificates that are due.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of reviews between two checks of a certificate. A certificate is also checked in its first review, and
 /// after a change of the TLS settings.
@@ -36,15 +36,17 @@ const REVIEWS_PER_CERTIFICATE: u64 = 30;
 /// How long the calls of a client may go on once its certificate is refused.
 const DISMISSAL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A connection that is closed once its client has stopped calling, and has its replies.
+/// The graceful close of a connection, which completes once the client has stopped sending calls and all replies have
+/// been sent.
 struct Dismissal {
     reason: String,
-    /// The call that notifies the client. The client answers this call after its last request.
+    /// The call that tells the client that its connection is closing. The client answers this call after its last
+    /// request.
     notice: Option<PendingCall>,
     deadline: Instant,
 }
 
-/// Why a host takes no client.
+/// Why a host refuses an external client.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("the host has {0} clients; close some, or raise endpoint.clients_max")]
@@ -81,8 +83,8 @@ fn identity(node: &Node) -> Result<Identity, Refusal> {
     }
 }
 
-/// Every client connects to every host. So if clients could take all file descriptors, all replicas would fail
-/// together.
+/// Limits the number of clients to a quarter of the open file limit. Every client connects to every host, so without
+/// this limit all hosts could run out of file descriptors at once, and all replicas would fail together.
 fn clients_within_file_limit() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files / 4).ok()).unwrap_or(usize::MAX)
 }
@@ -103,9 +105,9 @@ struct Shared {
 
 #[derive(Default)]
 struct Callers {
-    /// The number of the last connection.
+    /// The sequence number of the most recently accepted connection.
     last: u64,
-    /// Who has each connection, for the log.
+    /// A description of each connection's caller, for log messages.
     names: BTreeMap<HostId, String>,
     /// The expiry times of the client certificates that are due for renewal.
     expiring: BTreeMap<HostId, SystemTime>,
@@ -154,7 +156,8 @@ impl Service {
         self.shared.links.peer_count()
     }
 
-    /// Warns of the client whose certificate expires first, if that is soon.
+    /// Returns a warning about the connected client whose certificate expires first, if any certificate is due for
+    /// renewal.
     pub(crate) fn first_to_expire(&self) -> Option<HostWarning> {
         let callers = self.shared.callers.lock();
         let connected = callers.expiring.iter().filter(|(peer, _)| self.shared.links.peer_level(**peer).is_some());

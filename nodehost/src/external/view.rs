@@ -1,4 +1,5 @@
-//! What an external client has learned from the listings. It has no sockets or threads, so the simulator runs it.
+//! What an external client has learned from the lists of hosts (*listings*) that hosts send it. This module uses no
+//! sockets or threads, so the simulator can run it.
 
 use super::Identity;
 use super::listing::{ListHosts, Listing};
@@ -15,12 +16,13 @@ const LISTINGS_KEPT: usize = 3;
 /// The cluster, as one connection knows it.
 #[derive(Debug, Default)]
 pub struct ClusterView {
-    /// The cluster that the application has named.
+    /// The cluster ID that the application requires, if any.
     expected: Option<ClusterId>,
     identity: Mutex<Option<Identity>>,
-    /// The newest is last.
+    /// The most recently received lists of hosts, with the newest last.
     listings: RwLock<VecDeque<Listing>>,
-    /// The last endpoint of every host that was ever listed. A host that is cut off or retired lists no others.
+    /// The last endpoint of every host that was ever listed. These endpoints are kept because the list from a host that
+    /// is cut off or retired omits the other hosts.
     learned: Mutex<BTreeMap<HostId, Address>>,
 }
 
@@ -71,7 +73,7 @@ impl ClusterView {
         self.listings.read().iter().map(|listing| listing.finalized_level).max().unwrap_or(0)
     }
 
-    /// The latest losses in the latest listings.
+    /// The highest counts of catalog rebuilds and lost stores that a recent list of hosts has reported.
     pub fn losses(&self) -> Losses {
         self.listings.read().iter().map(|listing| listing.losses).max().unwrap_or_default()
     }

@@ -33,8 +33,8 @@ pub(crate) fn infos(membership: &Membership) -> Vec<MemberInfo> {
 pub enum ReplicaStart {
     /// Creates a group with these members, which must be the same on all hosts. Restarts the replica if it exists.
     ///
-    /// On a restart, pass the initial or the current members. A longer list does not grow the group: see
-    /// [`StartError::MembersMismatch`](crate::StartError::MembersMismatch).
+    /// On a restart, pass the initial or the current members. Passing additional members does not add them to the
+    /// group: see [`StartError::MembersMismatch`](crate::StartError::MembersMismatch).
     ///
     /// On a host that has lost its data directory, the start fails with
     /// [`StartError::SeatTaken`](crate::StartError::SeatTaken), because the lost replica may have voted. On that host,

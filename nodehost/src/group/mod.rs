@@ -179,9 +179,9 @@ impl<S: Machine> Group<S> {
 
     /// Performs a read whose answer reflects every proposal that completed `staleness_max` or longer before this call.
     ///
-    /// The read needs no other host if this replica has confirmed its state with a quorum within `staleness_max`.
-    /// Bounded reads renew that confirmation in the background. Without a recent confirmation, the call works like
-    /// [`Group::read`]. The staleness is measured on this host's monotonic clock.
+    /// The read needs no other host if this replica has confirmed its state with a quorum within `staleness_max`. Calls
+    /// of this method renew that quorum confirmation in the background. Without a recent confirmation, the call works
+    /// like [`Group::read`]. The staleness is measured on this host's monotonic clock.
     ///
     /// # Errors
     /// See [`Group::read`].

@@ -102,9 +102,9 @@ impl Replica {
 
     /// Saves a snapshot so that the log can be compacted, or exports one to a directory.
     ///
-    /// An export holds every write that was acknowledged before this call, so the export needs the group's quorum,
-    /// unless you [allow a stale export](SnapshotOptions::allow_stale()). A local snapshot holds what this replica has
-    /// applied. A timeout does not cancel a save that has been queued.
+    /// An export contains every write that was acknowledged before this call, so the export needs the group's quorum,
+    /// unless you [allow a stale export](SnapshotOptions::allow_stale()). A local snapshot contains the commands that
+    /// this replica has applied. A timeout does not cancel a save that has been queued.
     ///
     /// Resolves to [`SnapshotOutcome::Ignored`] if nothing was applied since the last snapshot or another save is in
     /// progress. To cover a specific index, retry until [`GroupInfo::snapshot_index`] reaches it. Exports are never
@@ -214,9 +214,9 @@ impl Replica {
 
     /// Performs a linearizable read of the membership, on a leader or follower.
     ///
-    /// Unlike [`Replica::membership`], which may be stale, the answer has every change that completed on any host
-    /// before this call. Like other reads, this read needs a quorum and waits until this replica has applied the read
-    /// index.
+    /// Unlike [`Replica::membership`], which may be stale, the answer includes every membership change that completed
+    /// on any host before this call. Like other reads, this read needs a quorum and waits until this replica has
+    /// applied the read index.
     ///
     /// # Errors
     /// Returns [`RequestError::LookupFailed`] on a witness. See also [`Group::read`](crate::Group::read).
@@ -303,8 +303,8 @@ impl Replica {
         if !self.membership().contains(replica) {
             return Err(RequestError::ConfigRefused(ChangeError::Unknown(replica)));
         }
-        // Host 0 means that the member keeps the host that is recorded when the change takes effect. That record may be
-        // newer than the local view.
+        // Host 0 means that the member keeps its host, as recorded in the membership when the change takes effect. That
+        // membership may be newer than the one that this replica knows.
         self.add_voter(replica, HostId::ZERO, timeout)
     }
 

@@ -1,4 +1,5 @@
-//! Starts the admin socket and the endpoint, and gives them what the public API lacks.
+//! Starts the admin socket and the endpoint, and provides the internal host methods that they need beyond the public
+//! API.
 
 use super::{NodeHost, OpenError};
 use crate::external::admin_socket::SOCKET_NAME;
@@ -13,7 +14,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Binds the endpoint, if there is one, so that a port in use fails before the data directory is touched.
+/// Binds the endpoint, if there is one, so that a port conflict fails the host's opening before the data directory is
+/// touched.
 pub(super) fn bind(options: &EndpointOptions) -> Result<Option<Endpoint>, OpenError> {
     let bind =
         |address| Endpoint::bind(address, options.insecure).map_err(|source| OpenError::Endpoint { address, source });

@@ -1,4 +1,5 @@
-//! Starts the replicas that the application names, and asks the catalog before a replica begins its group.
+//! Starts the replicas that the application requests, and gets the catalog's permission (a *seat*) before it creates an
+//! initial member of a group.
 //!
 //! Invariant: a new replica stores nothing, not even a copy of its export, until the catalog has committed its seat.
 
@@ -20,7 +21,7 @@ use std::sync::Arc;
 /// The exports from which the replicas of one start call get their initial state.
 pub(super) type Exports = BTreeMap<GroupId, Export>;
 
-/// An export that was checked, but is not copied yet.
+/// An export that has been verified, but not yet copied into the host's snapshot store.
 pub(super) struct Export {
     dir: PathBuf,
     group: GroupId,
@@ -50,7 +51,8 @@ pub(super) fn founding_scope(
 }
 
 impl NodeHost {
-    /// Checks a start, and adds the export that it needs to `exports`.
+    /// Validates a `ReplicaStart` and converts it for the engine. If the replica starts from an export, adds that
+    /// export to `exports`.
     pub(super) fn engine_start(
         &self,
         start: ReplicaStart,
@@ -126,7 +128,8 @@ impl NodeHost {
         Ok(specs.iter().filter(is_new).collect())
     }
 
-    /// Starts the replicas at once. The new replicas wait while a task asks the catalog for their seats.
+    /// Starts the replicas without waiting for the catalog. The new replicas stay inactive while a background task asks
+    /// the catalog for permission to create them (their seats).
     fn start_unseated(&self, specs: Vec<StartSpec>, mut exports: Exports) -> Result<Vec<Arc<GroupShared>>, StartError> {
         let (node, new) = (Arc::clone(&self.inner.node), self.beginnings(&specs)?);
         let groups = BTreeSet::from_iter(new.iter().map(|spec| spec.config.group));

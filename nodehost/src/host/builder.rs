@@ -1,4 +1,4 @@
-//! Collects what a host is opened with.
+//! The builder that collects a host's settings, listeners, factories and extensions, and opens the host.
 
 use super::extension::{Extension, ExtensionParts};
 use super::network::NetworkParts;
@@ -77,7 +77,7 @@ impl NodeHostBuilder {
         Self { listeners, ..self }
     }
 
-    /// Sets the waits of the cluster layer, for Longboat's own tests. Not part of the public API.
+    /// Sets the timeouts and delays of the cluster layer, for Longboat's own tests. Not part of the public API.
     #[doc(hidden)]
     pub fn timing(self, timing: Timing) -> Self {
         Self { timing, ..self }
@@ -114,8 +114,8 @@ impl NodeHostBuilder {
     ///
     /// `covers` is called when a replica starts, and must not block. Leases begin once the upgrade is finalized.
     ///
-    /// A read on a follower still asks the leader. A leader transfer does not wait for `duration`. The catalog takes no
-    /// leases. You can safely add or remove the setting in an existing cluster.
+    /// A read on a follower still asks the leader. A leader transfer does not wait for `duration`. The catalog group
+    /// never uses leases. You can safely add or remove the setting in an existing cluster.
     pub fn read_leases(self, duration: Duration, covers: impl Fn(GroupId) -> bool + Send + Sync + 'static) -> Self {
         let nanos = longboat_engine::calls::nanos(duration);
         Self { leases: Some(LeasePolicy { nanos, covers: Arc::new(covers) }), ..self }
@@ -144,7 +144,8 @@ impl NodeHostBuilder {
     /// Otherwise `open` fails with [`StoreError::StorageMismatch`](crate::StoreError::StorageMismatch). The back end's
     /// own files belong outside the data directory, or in its subdirectory `backend`.
     ///
-    /// Segments with much live data stay on the file system, and the back end gets references to them.
+    /// Journal segments with much live data stay on the file system, and the back end stores references to them instead
+    /// of copies of their entries.
     ///
     /// # Examples
     ///

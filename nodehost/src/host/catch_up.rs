@@ -20,8 +20,9 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// One poll stops after it has found this many replicas that have not caught up.
 const BEHIND_PER_POLL: usize = 1024;
-/// The minimum budget of read index requests in flight. Each successful request lets its poll send two more, so the
-/// load follows the leaders' answers. A host that is busy catching up is therefore not flooded with repeats.
+/// The minimum budget of read index requests in flight. Each successful request lets the current poll send two more, so
+/// the request rate adapts to how fast the leaders answer. A host that is busy catching up is therefore not flooded
+/// with repeated requests.
 const READS_MIN: usize = 32;
 /// The timeout of a read index request, after which it is repeated. Short, because closing the host waits for it.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +30,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Tracks the replicas that have not caught up.
 #[derive(Default)]
 pub(super) struct CatchUp {
-    /// The numbers of calls that start replicas: the calls that have begun, and the calls that have returned.
+    /// Counters of the calls that start replicas: how many have begun, and how many have returned.
     starts_begun: AtomicU64,
     starts_ended: AtomicU64,
     state: Mutex<State>,
@@ -48,7 +49,7 @@ struct Behind {
     read: Option<Pending<Index>>,
 }
 
-/// Keeps the host from counting as caught up while replicas are being started.
+/// A guard that keeps the host from reporting that it has caught up while replicas are being started.
 pub(crate) struct Starting<'a>(&'a CatchUp);
 
 impl Drop for Starting<'_> {
@@ -68,16 +69,16 @@ impl NodeHost {
     /// - The host has failed or is closing.
     /// - The host is empty and has no cluster.
     ///
-    /// A replica that has caught up counts as caught up even if it later lags or loses its leader.
+    /// A replica that has caught up is still reported as caught up if it later lags or loses its leader.
     ///
     /// After a restart, the result stays `false` until the host has the [managed](crate::Factory) replicas that it
     /// gained while it was down, such as the children of splits. If the factory of such a member is missing, the member
-    /// affects the result only while the peers show that the member is needed.
+    /// makes the result `false` only while the peers show that the member is needed.
     ///
     /// Poll this method: a replica of an idle group may have to ask its leader, and only a later call sees the answer.
     ///
     /// Each call asks about at most 1,024 groups, so poll often if a host has many more. Start all unmanaged replicas
-    /// in one call, because the host can count as caught up between two starts.
+    /// in one call, because the host may report that it has caught up between two start calls.
     ///
     /// A member whose data is lost does not affect the result, because its host must run before the member can be
     /// repaired. So only `drain` and the cluster's health show whether the groups can spare another host.
@@ -106,7 +107,7 @@ impl NodeHost {
         let (was_behind, mut found) = (!state.behind.is_empty(), 0);
         let in_flight = state.behind.iter().rev().take(BEHIND_PER_POLL).filter(|behind| behind.read.is_some()).count();
         let mut reads_left = READS_MIN.saturating_sub(in_flight);
-        // From the end, so that removals are cheap.
+        // Iterate from the end of the list, so that removing a replica is cheap.
         for at in (0..state.behind.len()).rev() {
             if found == BEHIND_PER_POLL {
                 break;
@@ -157,7 +158,7 @@ impl NodeHost {
         unstarted.filter(|group| !self.is_catalog(*group)).chain(self.failed_groups()).collect()
     }
 
-    /// Marks a call that starts replicas, until the guard is dropped.
+    /// Records that a call which starts replicas is in progress, until the guard is dropped.
     pub(crate) fn starting(&self) -> Starting<'_> {
         self.inner.catch_up.starts_begun.fetch_add(1, Ordering::SeqCst);
         Starting(&self.inner.catch_up)

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 const DROP_DEADLINE: Duration = Duration::from_secs(5);
 /// How long an abort waits for the host's threads.
 const ABORT_DEADLINE: Duration = Duration::from_secs(10);
-/// How long a closing host waits for a peer to acknowledge the closing notice.
+/// How long a closing host waits for a peer to acknowledge the notice that this host is closing.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extra time for threads to exit after the request deadline, and again for jobs to finish their last step.
 const GRACE: Duration = Duration::from_secs(1);
@@ -31,7 +31,8 @@ impl Inner {
         let have_answered = self.dismiss_clients(deadline);
         wait_until(deadline, || self.drained());
         if have_answered {
-            // This notice follows the last replies, which closing the connections would otherwise discard.
+            // Send a second notice behind the last replies. Waiting for its acknowledgement lets those replies arrive
+            // before the connections close.
             self.dismiss_clients(deadline);
         }
         self.stop(threads, deadline)
@@ -68,7 +69,8 @@ impl Inner {
         Instant::now() < until
     }
 
-    /// Refuses new requests. Only the first call returns the threads.
+    /// Makes the host refuse new requests. The first call returns the host's threads, for the caller to stop, and later
+    /// calls return `None`.
     fn begin_closing(&self) -> Option<Threads> {
         let mut closer = self.closer.lock();
         let threads = self.threads.lock().take()?;
@@ -94,7 +96,8 @@ impl Inner {
         }
         let deadline = deadline.max(Instant::now()) + GRACE;
         let closed = threads.close(deadline);
-        // Jobs hold the log store and its directory lock. They stop at their next step.
+        // Wait for the pool jobs, which keep the log store open and its directory locked. Each job stops at its next
+        // step.
         wait_until(deadline, || !self.has_jobs());
         let closed = closed.and_then(|()| self.machines_returned());
         let closed = closed.and(self.drop_jobs());
@@ -126,8 +129,9 @@ impl Inner {
         in_use.map_or(Ok(()), |(group, replica)| Err(CloseError::Machine { group, replica }))
     }
 
-    /// Drops the remaining jobs between their steps. A job that is queued behind a stalled job would otherwise hold the
-    /// store forever. A step that does not finish may also hold the store, so it is an error.
+    /// Drops the remaining jobs between their steps. A job that is queued behind a stalled job would otherwise keep the
+    /// log store open forever. A step that does not finish may also keep the store open, so the call then returns an
+    /// error.
     fn drop_jobs(&self) -> Result<(), CloseError> {
         self.pools.iter().for_each(RayonSpawner::close);
         // An export gets this long to remove its partial files. Its volume may hang, which does not fail the close.
@@ -138,7 +142,7 @@ impl Inner {
 
     /// Returns whether no request is queued or in flight.
     fn drained(&self) -> bool {
-        // Polls every replica, so that all refresh their status in one round.
+        // Poll every replica instead of stopping at the first busy one, so that all refresh their status in one round.
         let busy = self.shared.registry.running().iter().filter(|replica| !replica.poll_drained()).count();
         (busy == 0 && self.shared.calls.have_clients_finished()) || self.shared.lifecycle.has_failed()
     }
@@ -165,7 +169,7 @@ impl NodeHost {
     }
 
     /// Returns a function that gives internal handles to a service. The host owns its services, so a stored handle
-    /// would form a reference a cycle.
+    /// would form a reference cycle.
     pub(super) fn weak_handle(&self) -> impl Fn() -> Option<Self> + use<> {
         let inner = Arc::downgrade(&self.inner);
         move || Some(Self { inner: inner.upgrade()?, _owner: None })

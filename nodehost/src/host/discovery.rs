@@ -1,4 +1,4 @@
-//! Connects a host to names and gossip, and lists the hosts that it knows.
+//! Sets up a host's DNS resolution and gossip, and lists the hosts that it knows.
 
 use super::network::{Network, NetworkParts};
 use super::{NodeHost, OpenError};
@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The gossiped table, in the data directory.
+/// The name of the file in the data directory that stores the table of hosts learned by gossip.
 const FILE: &str = "hosts";
 
 /// A host as the local host knows it. Returned by [`NodeHost::hosts`].
@@ -59,7 +59,7 @@ pub struct HostConflict {
     pub address: Address,
 }
 
-/// As text, because many JSON readers cannot hold 128 bits.
+/// Serializes a store ID as text, because many JSON readers cannot hold 128 bits.
 fn store<S: Serializer>(store: &StoreId, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(store)
 }
@@ -87,7 +87,7 @@ impl Discovery {
             let (table, conflicts) = tcp.upgrade().map(|tcp| tcp.gossiped()).unwrap_or_default();
             let mut hosts: BTreeSet<_> = directory.hosts().into_iter().chain([local]).collect();
             hosts.extend(table.retired());
-            // A custom transport may know a host only from its frames.
+            // A custom transport may know of a host only because it has received frames from that host.
             if let Some(custom) = custom.upgrade() {
                 hosts.extend(custom.senders().into_keys().filter(|host| custom.knows(*host)));
             }
@@ -126,7 +126,7 @@ impl Discovery {
         Ok(Self { directory, options: options.clone(), labels: options.labels()? })
     }
 
-    /// Reads the stored table, if gossip is on.
+    /// Reads the stored table of gossiped hosts, if gossip is on.
     pub(super) fn load(&self, file: &PeerFile) -> Result<Option<Table>, StoreError> {
         self.options.gossip.then(|| read_table(file)).transpose()
     }
@@ -170,7 +170,7 @@ impl GossipStore for Store {
     }
 }
 
-/// Reads the stored table, which is empty if there is no file.
+/// Reads the stored table of gossiped hosts, which is empty if there is no file.
 pub(crate) fn read_table(file: &PeerFile) -> Result<Table, StoreError> {
     let table = match file.read_bytes(FILE, ENCODED_BYTES_MAX as u64) {
         Ok(bytes) => bytes.map_or_else(|| Some(Table::default()), |bytes| Table::from_file(&bytes)),

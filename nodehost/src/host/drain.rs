@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// How long the workers may take to list their groups after the drain's timeout.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The error of a drain whose workers do not answer.
+/// The error that a drain returns if the step workers do not answer.
 const BLOCKED: RequestError = RequestError::Timeout { stage: Stage::Queue, may_have_applied: false };
 
 impl LeadershipOptions {
@@ -118,8 +118,8 @@ impl NodeHost {
         self.warnings().iter().map(with_remedy).collect()
     }
 
-    /// Ends a drain, so that the host takes leaders again. Leaders return only through balancing, preferred leaders,
-    /// transfers or elections. Has no effect on a host that is closing.
+    /// Ends a drain, so that the host's replicas may become leaders again. Leadership returns to this host only through
+    /// balancing, preferred leaders, transfers or elections. Has no effect on a host that is closing.
     pub fn undrain(&self) {
         if !self.inner.shared.lifecycle.is_closing() {
             self.inner.shared.set_draining(false);
@@ -133,7 +133,7 @@ impl NodeHost {
 }
 
 impl Inner {
-    /// Moves the leaders that can move at once, within the configured bound.
+    /// Transfers the leadership of the groups that have a successor ready now, and waits at most `close_drain_ms`.
     pub(super) fn drain_for_close(&self, deadline: Instant) {
         if !self.close_drain.is_zero() {
             self.shared.set_draining(true);

@@ -21,7 +21,8 @@ type Start = Box<dyn FnOnce(&Cluster) -> Result<(), Box<dyn Error + Send + Sync>
 pub struct ExtensionParts {
     /// The factories to register after the application's own factories.
     pub factories: Vec<Factory>,
-    /// Runs once the host holds its data directory, and before its managed replicas restart. An error closes the host.
+    /// Runs once the host has locked its data directory, and before its managed replicas restart. An error closes the
+    /// host.
     pub start: Start,
     /// Runs once the host is open.
     pub opened: Box<dyn FnOnce(&Cluster)>,

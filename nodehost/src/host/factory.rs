@@ -95,9 +95,10 @@ impl Factory {
     /// Adopted groups can be moved and deleted, and restart when the host opens. `covers` must not block. If several
     /// factories adopt a group, the first factory manages it.
     ///
-    /// Adoption writes nothing. `start_replica` returns `AlreadyStarted` for an adopted replica that has restarted.
-    /// Code that bootstraps such replicas should first check `has_replica`, and accept `StartError::Removed` for a
-    /// replica that has moved away. A replica that is still joining restarts when its group contacts it.
+    /// Adopting a group writes nothing to disk. `start_replica` returns `AlreadyStarted` for an adopted replica that
+    /// has restarted. Code that bootstraps such replicas should first check `has_replica`, and accept
+    /// `StartError::Removed` for a replica that has moved away. A replica that is still joining restarts when its group
+    /// contacts it.
     ///
     /// `covers` must not select the groups of other factories. Otherwise the commands of those groups, and the
     /// finalization of versions, can be refused.
@@ -115,11 +116,12 @@ impl Factory {
     /// a lower version does not open.
     ///
     /// Commands are not checked once `version` is finalized. A host without the factory must call
-    /// `Client::declare_version`. That declaration also covers the first commands of the groups that the host creates.
+    /// `Client::declare_version`. That declaration also applies to the first command of each group that the host
+    /// creates.
     ///
-    /// Versions cover only the groups that a factory manages. For other groups, deploy the decoder to every host before
-    /// you use a new encoding. Do not change a group's factory in a build that also adds commands, because a host
-    /// without factories cannot see that change.
+    /// Version checks apply only to the groups that a factory manages. For other groups, deploy the decoder to every
+    /// host before you use a new encoding. Do not change a group's factory in a build that also adds commands, because
+    /// a host without factories cannot see that change.
     ///
     /// A host that has a lower version and starts on an empty data directory fails when it meets another host. A build
     /// without the factory still opens. So do not roll back to a build that starts the groups by hand or through
@@ -152,7 +154,7 @@ impl std::fmt::Debug for Factory {
     }
 }
 
-/// Keeps the engine's trait out of the public API.
+/// A private wrapper that implements the engine's `MachineFactory`, so that this trait stays out of the public API.
 struct Registered(Factory);
 
 impl MachineFactory for Registered {

@@ -10,8 +10,8 @@ use std::sync::Arc;
 impl NodeHost {
     /// Returns the host's metrics in the Prometheus text format, version 0.0.4. `docs/reference/metrics.md` lists them.
     ///
-    /// At most thirty series name a group. The call wakes no quiesced group except the catalog. It blocks like
-    /// [`group_summaries`](Self::group_summaries), so an async server should call it on a blocking thread.
+    /// At most thirty time series have a group ID as a label. The call wakes no quiesced group except the catalog. It
+    /// blocks like [`group_summaries`](Self::group_summaries), so an async server should call it on a blocking thread.
     pub fn metrics(&self) -> String {
         let groups = self.group_summaries();
         let hottest = self.inner.hottest.lock().update(std::time::Instant::now(), self.shared_groups());
@@ -43,7 +43,7 @@ impl NodeHost {
     /// Why this host is not part of its cluster, if it is not.
     pub(crate) fn exclusion(&self) -> Option<&'static str> {
         let (tcp, shared) = (self.inner.transport.tcp(), &self.inner.shared);
-        // Without gossip, a decommission ends with a host that takes no replicas and runs none.
+        // Without gossip, a decommissioned host is recognizable only because it refuses new replicas and runs none.
         let has_left = shared.factories.refuses_new_replicas() && shared.registry.running_count() == 0;
         let reports = FenceReports::of(&self.inner.node);
         if has_left || tcp.is_some_and(|tcp| tcp.is_retired()) {
@@ -61,7 +61,7 @@ impl NodeHost {
         }
     }
 
-    /// Whether a reachable peer has yet to report if it has fenced this host. A peer that is down does not count,
+    /// Whether a reachable peer has yet to report if it has fenced this host. A peer that is down is not waited for,
     /// because otherwise the first host of a new cluster would never be ready.
     fn awaits_fence_reports(&self, reports: &FenceReports) -> bool {
         if !reports.is_settled() {
@@ -84,8 +84,8 @@ impl NodeHost {
     }
 }
 
-/// Binds the listener's address, if there is one. The address is bound before the host opens, so a bad address changes
-/// nothing.
+/// Binds the listener's address, if there is one. The address is bound before the host opens, so a bad address fails
+/// the opening before the data directory is changed.
 pub(super) fn bind(options: &MetricsOptions) -> Result<Option<Bound>, OpenError> {
     let bind = |address| Bound::new(address, options).map_err(|source| OpenError::Metrics { address, source });
     options.listen_address.map(bind).transpose()

@@ -194,8 +194,8 @@ pub struct HostInfo {
     pub events_dropped: u64,
     /// The reason the host stopped serving, if its log store failed.
     pub failed: Option<String>,
-    /// The cluster's timeline, which is the history that its last offline restore started. Also lists the peers that
-    /// are refused because they have another timeline.
+    /// The cluster's timeline, which identifies the history of the cluster's data since its last offline restore. Also
+    /// lists the peers that are refused because they have another timeline.
     #[serde(default)]
     pub timeline: TimelineStatus,
 }
@@ -442,8 +442,8 @@ impl NodeHost {
         &self,
         replicas: impl IntoIterator<Item = ReplicaSpec<S>>,
     ) -> Result<Vec<Group<S>>, StartError> {
-        // Replicas are consumed one at a time, because each has its own copy of the members until the members are
-        // interned.
+        // Replicas are consumed one at a time, to save memory: each has its own copy of the member list until that list
+        // is interned.
         let mut await_stop = self.stop_waiter();
         self.start_now(replicas.into_iter().inspect(|(_, config, _)| await_stop(config.group)))
     }

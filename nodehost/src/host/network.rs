@@ -227,7 +227,7 @@ impl Network {
         }
     }
 
-    /// The hosts that are known only from their frames.
+    /// The hosts from which a custom transport has received frames. Empty for the TCP transport.
     pub(super) fn unlisted_hosts(&self) -> Vec<HostId> {
         if let Self::Custom(adapter, _) = self { adapter.senders().into_keys().collect() } else { Vec::new() }
     }

@@ -5,12 +5,14 @@ use longboat_cluster::backup::SPOOL_DIR;
 use longboat_io::private::restrict;
 use std::{fs, io};
 
-/// Restricts what the host itself has created. The data and journal directories may be mount points of another user.
+/// Restricts the permissions of the files and subdirectories that the host has created. The data and journal
+/// directories themselves are left alone, because they may be mount points that another user owns.
 pub(super) fn restrict_stored(config: &NodeHostConfig) -> io::Result<()> {
     for name in ["journal", "kv", "snapshots", SPOOL_DIR] {
         restrict(&config.data_dir.join(name))?;
     }
-    // With a custom file system, the operating system does not have this directory.
+    // Skip a journal directory that cannot be listed: with a custom file system, it does not exist in the operating
+    // system's file system.
     for entry in config.journal_dir.iter().flat_map(fs::read_dir).flatten() {
         let entry = entry?;
         if entry.file_type()?.is_file() {

@@ -1,4 +1,4 @@
-//! A host's own part in rebalancing: answering executors, and running the controller.
+//! A host's own part in rebalancing: answering the hosts that execute rebalancing plans, and running the controller.
 
 use super::{NodeHost, OpenError};
 use crate::{ClusterError, DiscoveryError};

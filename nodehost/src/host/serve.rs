@@ -57,7 +57,8 @@ pub fn serve(start: impl FnOnce() -> Result<NodeHost, Box<dyn Error>>) -> ExitCo
 
 fn run(start: impl FnOnce() -> Result<NodeHost, Box<dyn Error>>) -> Result<(), Box<dyn Error>> {
     let is_signalled = Arc::new(AtomicBool::new(false));
-    // Handlers run in the order of their registration, so this handler sees only an earlier signal.
+    // Handlers run in the order of their registration, so this handler ends the process only if an earlier signal has
+    // already set the flag.
     flag::register_conditional_shutdown(SIGINT, INTERRUPTED, Arc::clone(&is_signalled))?;
     for signal in [SIGINT, SIGTERM] {
         flag::register(signal, Arc::clone(&is_signalled))?;
@@ -66,7 +67,7 @@ fn run(start: impl FnOnce() -> Result<NodeHost, Box<dyn Error>>) -> Result<(), B
     let lifecycle = &host.inner.shared.lifecycle;
     loop {
         if let Some(reason) = lifecycle.failure() {
-            // The failure explains any error of the close.
+            // Ignore an error from the close, because the host's failure is the cause to report.
             let _ = host.close(FAILED_CLOSE_TIMEOUT);
             return Err(format!("the host has stopped serving: {reason}").into());
         }

@@ -7,7 +7,8 @@ use longboat_raft::GroupId;
 use longboat_rsm::{Pending, RequestError};
 use std::time::Duration;
 
-/// How long a step worker has for one page of summaries: far longer than a round, and shorter than a metrics scrape.
+/// How long a step worker may take to return one page of replica summaries: far longer than a round, and shorter than a
+/// metrics scrape.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeHost {

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 /// The longest wait for a stop that is known to be coming. It may include an election, or closing on-disk storage.
 const STOP_WAIT: Duration = Duration::from_secs(30);
-/// The longest wait to learn whether a replica is still a member. The whole time is spent if the replica's leader does
-/// not answer.
+/// The longest wait to learn whether a replica is still a member. The wait lasts this whole time if the replica's
+/// leader does not answer.
 const MEMBERSHIP_WAIT: Duration = Duration::from_secs(5);
 
 impl NodeHost {
@@ -37,8 +37,8 @@ impl NodeHost {
 }
 
 impl Replica {
-    /// Returns whether the group has removed this replica, after waiting for the notice that stops it. Until then the
-    /// remaining members may need its log and vote.
+    /// Returns whether the group has removed this replica, after waiting for the notice that stops it. Until that
+    /// notice arrives, the remaining members may need this replica's log and vote.
     pub(super) fn await_removal(&self) -> bool {
         if !is_worker_thread() {
             let is_removed = || self.membership().removed.contains(&self.replica());

@@ -20,7 +20,7 @@ pub(super) struct Tls {
     deployment_id: u64,
     address: SocketAddr,
     allows_plaintext: bool,
-    /// Locked during a change, so that the state and the transport agree.
+    /// Locked while the TLS settings change, so that this state always matches the credentials that the transport uses.
     state: Mutex<State>,
 }
 
@@ -47,7 +47,7 @@ impl Tls {
         Ok((Arc::new(tls), credentials))
     }
 
-    /// Starts to load changed files into `transport`.
+    /// Starts watching the TLS files, and gives `transport` new credentials whenever they change.
     pub(super) fn watch(self: &Arc<Self>, transport: &Arc<TcpTransport>) -> Result<(), TlsError> {
         self.start_watcher(&mut self.state.lock(), transport)
     }
@@ -98,7 +98,7 @@ impl Tls {
 }
 
 impl TlsOptions {
-    /// A pipe or a device can be read only once.
+    /// Whether the TLS files can be read again. They cannot if one of them is a pipe or a device.
     fn can_be_reread(&self) -> bool {
         !self.paths().into_iter().any(|path| path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()))
     }

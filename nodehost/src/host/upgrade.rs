@@ -9,9 +9,9 @@ impl NodeHost {
     /// lower level.**
     ///
     /// Call this on one host once all hosts run this build. The call blocks until the store's new version is durable.
-    /// The other hosts follow with the next frame that they receive; see [`finalized_level`](Self::finalized_level).
-    /// Repeating the call is harmless. A cluster whose data directories were all created by this build finalizes by
-    /// itself.
+    /// Each other host finalizes the level when it next receives a frame from a finalized host; see
+    /// [`finalized_level`](Self::finalized_level). Repeating the call is harmless. A cluster whose data directories
+    /// were all created by this build finalizes by itself.
     ///
     /// If the cluster has replicas but no catalog, the call also creates the catalog, as
     /// [`Cluster::init`](crate::Cluster::init) does. Creating the catalog blocks for up to a minute. The call does not
@@ -29,7 +29,7 @@ impl NodeHost {
             return Ok(());
         }
         match self.cluster().init(InitOptions::default()).wait() {
-            // Hosts without replicas wait for `init --new`.
+            // `NotFounded` is no failure here: hosts without replicas get their catalog later, from `init --new`.
             Ok(_) | Err(ClusterError::NotFounded) => Ok(()),
             Err(ClusterError::Closed) => Err(UpgradeError::Closed),
             Err(error) => Err(UpgradeError::Catalog(error.to_string())),

@@ -22,23 +22,24 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-/// The most checks of one kind that may wait for the files.
+/// The maximum number of concurrent checks of one kind (store files or TLS files).
 const CHECKS_MAX: usize = 16;
 /// The most snapshots that one check opens.
 const OPENED_MAX: usize = 256;
 /// Files of the data directory that are only ever replaced as a whole. A host does not open if one is empty.
 const SMALL_FILES: [&str; 6] = ["cluster", "hosts", "peers", "recovery", "timeline", "versions"];
-/// How long a local caller waits for the files.
+/// How long a caller on this host waits for a check to read its files.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Check = Pending<Vec<HostWarning>>;
 
 /// The checks of one host.
 pub(super) struct Checks {
-    /// Each running check of its kind holds a clone.
+    /// Each running check holds a clone of `files` or `tls`, so their reference counts give the numbers of running
+    /// checks.
     files: Arc<StoreFiles>,
     tls: Arc<()>,
-    /// The memory that the changes of cursors may take without a warning.
+    /// The memory that unacknowledged changes of change streams may use before the host warns.
     backlog_share_bytes: u64,
 }
 
@@ -48,7 +49,7 @@ struct StoreFiles {
     identity: PathBuf,
     journal: PathBuf,
     directories: [OpenDirectory; 2],
-    /// The group at whose snapshot the next check begins.
+    /// The group whose snapshot was checked last. The next check resumes at this group.
     last_opened: Mutex<GroupId>,
 }
 
@@ -68,7 +69,8 @@ impl Checks {
 }
 
 impl StoreFiles {
-    /// A disk that fails or hangs shows in the host's health instead.
+    /// Returns a required file or directory that is missing or empty. I/O errors are ignored here, because the host's
+    /// health reports a disk that fails or hangs.
     fn missing(&self, host: &HostShared) -> Option<PathBuf> {
         let is_gone = |path: &PathBuf| self.disk.exists(path).is_ok_and(|exists| !exists) || self.is_empty(path);
         let is_emptied = |dir: &PathBuf| self.disk.list(dir).is_ok_and(|files| files.is_empty());
@@ -139,8 +141,8 @@ impl NodeHost {
             let checks = local().map(|host| host.start_checks());
             async move {
                 let Some([files, tls]) = checks else { return Vec::new() };
-                // The rest of the time is for the reply, so that a check which hangs does not hide the result of the
-                // other check.
+                // Wait for only three quarters of the call's remaining time and leave the rest for the reply, so that a
+                // check which hangs does not hide the result of the other check.
                 let end = node.rpc().after(node.rpc().until(call.deadline) * 3 / 4);
                 let left = || node.rpc().until(end);
                 let mut warnings = joined([within(&node, files, left()).await, within(&node, tls, left()).await]);
@@ -167,7 +169,8 @@ impl NodeHost {
         let (host, snapshots, starter) = (Arc::clone(&self.inner.shared), self.inner.snapshots.clone(), self.starter());
         let (added, backlog_share_bytes) = (self.inner.node.file_checks(), checks.backlog_share_bytes);
         let files = self.start_check(&checks.files, move |files| {
-            // Closing waits for the starter, so the starter is released before the snapshots are checked.
+            // Drop `starter` before checking the snapshots, because closing the host waits until every reference to the
+            // starter is gone.
             let in_log = starter.and_then(|starter| starter.missing_log_file());
             let missing = files.missing(&host).or(in_log).or_else(|| missing_snapshot(&host, &snapshots));
             let missing = missing.map(|path| HostWarning::FilesMissing(path.display().to_string()));
@@ -185,7 +188,8 @@ impl NodeHost {
         [files, tls]
     }
 
-    /// A check that cannot start drops its reply, and so fails.
+    /// Runs `check` on a new thread. If too many checks are running or the thread cannot be spawned, the returned
+    /// `Check` resolves to an error.
     fn start_check<T: Send + Sync + 'static>(
         &self,
         permit: &Arc<T>,

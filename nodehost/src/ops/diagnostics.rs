@@ -1,6 +1,6 @@
 //! A host's part of a debug bundle: its status, metrics and settings.
 //!
-//! Invariant: the bundle has no key, no log entry and no text from a state machine or an application.
+//! Invariant: the bundle contains no key, no Raft log entry and no text from a state machine or an application.
 
 use super::admin;
 use crate::{HostOptions, NodeHost, NodeHostConfig};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// The most unhealthy replicas that are listed.
 const REPLICAS_MAX: usize = 10_000;
 
-/// Asks a host for its files, by name.
+/// Asks a host for its part of a debug bundle. The reply maps file names to their contents.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Collect;
 
@@ -24,11 +24,12 @@ impl Method for Collect {
     type Reply = BTreeMap<String, String>;
 }
 
-/// The settings without the application's metadata. The TLS settings are only the paths of its files.
+/// The settings without the application's metadata. The TLS settings need no redaction, because they contain file paths
+/// and no file contents.
 pub(crate) fn settings(config: &NodeHostConfig, options: &HostOptions) -> Value {
     let mut options = options.clone();
     options.discovery.metadata.values_mut().for_each(|value| "(omitted)".clone_into(value));
-    // Only a path that is not UTF-8 has no JSON.
+    // Encoding as JSON fails only if a path is not UTF-8. Fall back to the `Debug` output in that case.
     let encoded = serde_json::to_value(config).and_then(|host| Ok((host, serde_json::to_value(&options)?)));
     encoded.map_or_else(
         |_| format!("{config:?} {options:?}").into(),

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 /// The size of the scratch file: a default journal segment.
 const FILE_BYTES: u64 = 64 << 20;
-/// The check must not fill a disk that a host is using.
+/// The free space that the check requires, so that it does not fill a disk that a host is using.
 const FREE_BYTES_MIN: u64 = 4 * FILE_BYTES;
 /// The smallest journal record, and the alignment of direct writes.
 const SMALL_BYTES: usize = 4096;
-/// A journal record under heavy load.
+/// The size of a journal record under heavy load.
 const LARGE_BYTES: usize = 4 << 20;
 /// Writes per phase, which bounds the memory for their latencies.
 const WRITES_MAX: usize = 1 << 20;
@@ -50,19 +50,19 @@ fn measure(dir: &Path, duration: Duration) -> io::Result<DiskReport> {
         let why = format!("the check needs {FREE_BYTES_MIN} free bytes, but {free} are free");
         return Err(io::Error::new(io::ErrorKind::StorageFull, why));
     }
-    // With a leading dot, so that a host that creates its store here ignores it.
+    // The file's name starts with a dot, so that a host that creates its store in this directory ignores the file.
     let name = tempfile::Builder::new().prefix(".longboat-checkdisk").tempfile_in(dir)?.into_temp_path();
     // Turn off copy-on-write, as for a journal segment. Where that fails, the journal's writes are copy-on-write too.
     let _ = RealDisk.overwrite_in_place(&name);
     let mut file = RealDisk.open(&name)?;
-    // The first direct write opens the file again by name.
+    // Write once before the file is unlinked, because the first direct I/O write reopens the file by its name.
     file.write_zeros(0, SMALL_BYTES as u64)?;
     name.close()?;
     file.allocate(FILE_BYTES)?;
     file.write_zeros(0, FILE_BYTES)?;
     file.sync_data()?;
 
-    // Incompressible, because some file systems and disks store zeros for free.
+    // Write incompressible data, because some file systems and disks store zeros for free.
     let mut rng = longboat_raft::Rng::new(u64::from_le_bytes(longboat_io::random()?));
     let memory: Vec<u8> = (0..(LARGE_BYTES + SMALL_BYTES) / 8).flat_map(|_| rng.next().to_le_bytes()).collect();
     let aligned = &memory[memory.as_ptr().align_offset(SMALL_BYTES)..];

@@ -73,7 +73,7 @@ pub struct Exported {
 
 /// Exports a group's latest snapshot from a stopped host to a new subdirectory of `to`, and returns its path.
 ///
-/// The call blocks. The export holds every acknowledged write.
+/// The call blocks. The export contains every acknowledged write.
 ///
 /// # Errors
 /// Returns [`ExportError::Stale`] if the group has other voters, or the log has writes after the snapshot. Also fails
@@ -97,7 +97,7 @@ fn may_have_writes_after(log: &dyn LogReader, state: &GroupState, mut index: Ind
     if members.flat_map(Membership::all_voters).any(|voter| voter != state.bootstrap.replica) {
         return true;
     }
-    // A change of members can add a voter.
+    // Treat a membership change like a write, because it can add a voter that has later writes.
     let is_change = |kind| matches!(kind, EntryKind::Command | EntryKind::Config);
     let is_write = |run: &Run| SplitEntry::of(run).is_some() || run.entries().any(|entry| is_change(entry.kind));
     while index < state.last.index {
@@ -117,7 +117,7 @@ fn export_stored(
     config.validate()?;
     longboat_io::check_local_path(to).map_err(SnapshotError::Io)?;
     let disk = NamedDisk::wrap(&(Arc::new(RealDisk) as SharedDisk));
-    // Opening a mistaken directory would create a store.
+    // Check that a store exists first, because opening a wrong directory would create a new store there.
     if !disk.exists(&config.data_dir.join(STORE_FILE)).map_err(longboat_logdb::OpenError::from)? {
         return Err(ExportError::NoStore { dir: config.data_dir.clone() });
     }

@@ -92,7 +92,7 @@ pub struct StoreInfo {
 pub struct StoredGroup {
     /// The group's ID.
     pub group: GroupId,
-    /// The replica's ID, or `None` if corruption has destroyed it.
+    /// The replica's ID, or `None` if the record that stored the ID is corrupt.
     pub replica: Option<ReplicaId>,
     /// Whether the replica was removed. Only its ID is then known.
     pub removed: bool,
@@ -238,7 +238,8 @@ impl StoreReader {
         let is_replaced = self.snapshots.distrusts_storage(group, replica, state.bootstrap.epoch).unwrap_or(true);
         let needed = match &state.snapshot {
             None => Index::ZERO,
-            // A snapshot has no file if it is at a command, and has nothing else to record.
+            // A snapshot is stored without a file only if its index is that of a command and it has nothing else to
+            // record. So its index is the last command's index.
             Some(snapshot) if snapshot.bytes == 0 => snapshot.meta.pos.index,
             Some(snapshot) => match self.snapshots.open(group, replica, snapshot.meta.pos.index) {
                 Ok(file) if file.header().content == Content::Metadata => file.header().last_command,
@@ -289,7 +290,8 @@ impl StoreReader {
             Ok::<_, StoreReaderError>(())
         });
         found.problems.extend(read.err().map(|error| error.to_string()));
-        // A witness records snapshots without a file, and an on-disk state machine may.
+        // Skip snapshots without a file. A witness's snapshots never have a file, and those of an on-disk state machine
+        // may have none.
         if let Some(index) = state.snapshot.as_ref().filter(|s| s.bytes > 0).map(|s| s.meta.pos.index) {
             match self.snapshots.verify(group, state.bootstrap.replica, index) {
                 Ok(_) => found.snapshot = true,

@@ -83,7 +83,7 @@ impl<C: Codec> CommandBatch<C> {
     }
 }
 
-/// Makes a run that belongs to no log.
+/// Seals the entries into a run with a placeholder term and origin, for use outside any Raft log.
 pub(super) fn seal(mut builder: RunBuilder, first: Index) -> Run {
     builder.seal(Term(1), first, Origin { replica: ReplicaId(1), start: 0 })
 }

@@ -21,7 +21,8 @@ use tempfile::TempDir;
 const HOSTS: RangeInclusive<u64> = 1..=16;
 const GROUPS: RangeInclusive<u64> = 1..=10_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a replica that claims to lead has to prove it, before the other replicas are asked again.
+/// How long a replica that claims to be the leader may take to confirm this with a read index, before the search for
+/// the leader starts again.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The least time that the hosts get to found the cluster, however short the timeout of its calls is.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,7 +56,7 @@ pub struct Cluster<S> {
 enum Replicas<S> {
     /// The cluster starts one replica of each group on the host.
     Started(Box<dyn Fn(&Storage) -> S + Send + Sync>),
-    /// The application gives the host factories.
+    /// The application registers factories on the host, and those factories start the replicas.
     Managed(Box<Configure>),
 }
 
@@ -432,7 +433,7 @@ fn remaining(deadline: Instant) -> Duration {
 }
 
 impl<S> Drop for Cluster<S> {
-    /// Aborts, because a clean shutdown would wait to hand leaders to hosts that are also going away.
+    /// Aborts each host, because a clean shutdown would wait to hand leaders to hosts that are also going away.
     fn drop(&mut self) {
         for host in self.nodes.values_mut().filter_map(|node| node.host.take()) {
             if let Err(error) = host.abort() {

@@ -61,7 +61,7 @@ pub struct Simulation<S: Machine> {
 type BuildMachines = dyn Fn(&Storage) -> Result<Machines, MachineError>;
 type Generator<T> = Box<dyn Fn(&mut Random) -> T>;
 
-/// The state machines of one process.
+/// The source of a simulated host's state machines until its next restart: a single instance, or a factory.
 enum Machines {
     One(Box<dyn DynMachine>),
     Factory(Arc<dyn MachineFactory>),
@@ -225,7 +225,7 @@ pub struct Report {
     pub saves: u64,
     /// Complete recoveries from a snapshot.
     pub recoveries: u64,
-    /// Opens of on-disk storage that held commands.
+    /// The number of times that an on-disk state machine opened storage which already contained applied commands.
     pub reopens: u64,
     /// Answers that matched the reference. Queries that fail on both sides do not count.
     pub answers: u64,

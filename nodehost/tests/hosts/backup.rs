@@ -60,7 +60,7 @@ struct Node {
 }
 
 impl Node {
-    /// Host 1 with single-member groups, each of which holds its own ID.
+    /// Host 1 with single-member groups, each of which stores its own group ID as a value.
     fn with_groups(groups: u64) -> Self {
         let node = Self::resume(temp_dir(), 1);
         node.host.cluster().init(InitOptions::default().new_cluster()).wait().unwrap();
@@ -266,7 +266,7 @@ fn an_interrupted_backup_resumes_and_replaces_corrupt_exports() {
 fn a_backup_fails_if_its_host_closes() {
     let (node, backup) = (Node::with_groups(3), temp_dir());
     let outcome = attempt(&node.host, &backup, patient(), |progress| {
-        // A slow catalog causes reports before the backup has a manifest.
+        // A slow catalog causes progress reports before the backup has a manifest.
         if progress.phase == BackupPhase::Barrier {
             node.host.close(TIMEOUT).unwrap();
         }

@@ -67,7 +67,7 @@ fn concurrent_commands_are_applied_once_although_the_leader_crashes() {
     let propose = |values: std::ops::Range<u64>| values.map(|v| client.propose(GROUP, &v, TIMEOUT)).collect::<Vec<_>>();
     let mut positions: Vec<_> = propose(1..200).into_iter().map(|pending| pending.wait().unwrap()).collect();
     let leader = cluster.leader(1);
-    // More than the pool of sessions carries at once.
+    // Send more proposals than the client's pool of sessions can have in flight at once.
     let pending = propose(200..1500);
     cluster.abort(leader);
     positions.extend(pending.into_iter().map(|pending| pending.wait().unwrap()));
@@ -210,7 +210,7 @@ fn closing_the_host_resolves_its_requests() {
     cluster.close(OUTSIDE);
     assert_eq!(failure(pending).0, ClientErrorKind::Closed);
     assert_eq!(failure(client.propose(GROUP, &3, TIMEOUT)), (ClientErrorKind::Closed, false));
-    // The old client does not hold the directory or the port.
+    // The host can reopen, because the old client keeps neither the directory locked nor the port bound.
     cluster.hosts.open(OUTSIDE);
 }
 

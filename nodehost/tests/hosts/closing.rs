@@ -1,4 +1,4 @@
-//! A cleanly closed host holds neither its directory nor its port.
+//! A cleanly closed host has released its directory lock and its port.
 
 mod references;
 
@@ -44,7 +44,7 @@ impl Drop for Lingers {
 
 #[test]
 fn a_host_does_not_close_in_order_while_a_job_hangs() {
-    // On a slow machine another thread may be late as well, and is named first.
+    // On a slow machine another thread may also miss the deadline, and the error then names that thread instead.
     let another_is_late = |closed: &_| matches!(closed, Err(CloseError::Hung(name)) if name != "lb1-snap");
     let closed =
         [0, 2, 10, 60].into_iter().map(Duration::from_secs).map(close_beside_a_job).find(|c| !another_is_late(c));

@@ -40,7 +40,7 @@ fn groups_without_a_quorum_resume_from_their_exports_in_a_new_cluster() {
     let again = cluster.group(new[0], 1).propose_in(&session, series, 7, TIMEOUT).unwrap().wait();
     assert_eq!(again, Ok(sent));
     (1..=2).for_each(|g| _ = cluster.put(new[1], g, 5000 + g));
-    // The writes of the new history are durable.
+    // The writes that were made after the restore are durable.
     cluster.close_all();
     for i in [1, new[0], new[1]] {
         cluster.hosts.open(i);
@@ -116,7 +116,8 @@ fn a_group_splits_off_another_by_its_snapshot() {
     let mut cluster = Groups::start(1, 0);
     cluster.put_all(1, 1, 0..30);
     let target = temp_dir();
-    // An export holds what its replica has applied. After a read at that replica, this includes every write.
+    // An export contains the commands that its replica has applied. After a read at that replica, this includes every
+    // write.
     assert_eq!(cluster.read(2, 1).len(), 30);
     let dir = export(&cluster.group(2, 1), target.path());
     cluster.put(1, 1, 99);

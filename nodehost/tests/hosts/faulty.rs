@@ -12,7 +12,7 @@ const RECOVER: u64 = 4;
 /// The group that starts from the export of `RECOVER`.
 const NEW: u64 = GROUPS + 1;
 
-/// `fails` says how: with an error, or with a panic.
+/// `fails` makes a state machine call fail, either with an error or with a panic.
 fn fails_anywhere_and_reaches_no_other_group<M: Summing>(fails: fn(&Probe, Call)) {
     let events = Events::default();
     let many = ManyGroups::<M>::open(Threads::Auto, |host| host.listeners = events.listeners());

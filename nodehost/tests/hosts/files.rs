@@ -61,7 +61,7 @@ fn files_of_a_state_machine_travel_in_its_snapshots() {
     cluster.close(3);
     cluster.put_all(1, 1, 20..60);
     (1..=2).for_each(|id| _ = snapshot(&cluster.group(id, 1)));
-    // To a follower whose entries are compacted, and to a restarted replica.
+    // The attached file reaches a follower that needs a snapshot, and a replica that restarts.
     cluster.open(3);
     let expected: Vec<u8> = (0..60).collect();
     assert_eq!(cluster.read(3, 1), expected);
@@ -69,7 +69,7 @@ fn files_of_a_state_machine_travel_in_its_snapshots() {
     (1..=2).for_each(|id| cluster.close(id));
     (1..=2).for_each(|id| cluster.open(id));
     (1..=2).for_each(|id| assert_eq!(cluster.read(id, 1), expected));
-    // Through an export, to a group that starts from it.
+    // The attached file is included in an export, and reaches a group that starts from that export.
     let target = temp_dir();
     let dir = export(&cluster.group(1, 1), &target);
     assert_eq!(inspect_snapshot(&dir).unwrap().files, [(7, 60)]);

@@ -1,5 +1,5 @@
-//! A child process that is held between its `fork` and its `exec`, where it has a copy of every descriptor of the test
-//! process. This file has the only unsafe code of these tests.
+//! A child process that is paused between its `fork` and its `exec`, where it has a copy of every descriptor of the
+//! test process. This file has the only unsafe code of these tests.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// A child whose parent was killed ends after this time.
 const HELD_MAX: Duration = Duration::from_secs(120);
 
-/// A held child process, which continues and exits when this value is dropped.
+/// A paused child process, which continues and exits when this value is dropped.
 pub(crate) struct Forked {
     leash: UnixStream,
     starter: Option<JoinHandle<()>>,

@@ -247,7 +247,7 @@ fn snapshots_for_a_hung_disk_do_not_hold_up_those_for_another_host() {
     (1..=GROUPS).for_each(|group| gray.write_and_compact(&[1, 2, 3], group));
     gray.disk(4).hang();
     gray.keep_links(&[(1, 2), (1, 3), (2, 3), (1, 4), (2, 4), (3, 4)]);
-    // Lets the transfers to host 4 take the permits. The test passes in either order.
+    // Lets the transfers to host 4 occupy all permits for sending snapshots. The test passes in either order.
     std::thread::sleep(Duration::from_secs(1));
     gray.heal_network();
     // Host 4 learns of its stall from a log write.

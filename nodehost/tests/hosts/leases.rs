@@ -67,7 +67,8 @@ fn inline_reads_see_every_completed_write_at_any_replica_and_fail_after_a_restar
     assert!(groups[leader as usize - 1].read_inline((), TIMEOUT).is_err());
 }
 
-/// The notice's waker reads, which is the earliest moment at which a client can know of the commit.
+/// The test reads from within the commit notice's waker, which runs at the earliest moment at which a client can know
+/// of the commit.
 #[test]
 fn an_inline_read_sees_the_command_of_a_commit_notice() {
     let hosts = start();

@@ -1,4 +1,4 @@
-//! A long lookup or consistency check gives up its worker long before it counts as stalled.
+//! A long lookup or consistency check frees its worker for other groups long before it is reported as stalled.
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use longboat::{Concurrent, ConcurrentMachine, Index, MachineError, RequestError, StateMachine, Threads};

@@ -213,7 +213,7 @@ fn a_host_that_lost_its_disk_is_repaired_in_place() {
 
     hosts.wipe(3);
     hosts.open(3);
-    // At once, while host 1 may still know only the lost store.
+    // Request the repairs immediately, while host 1 may still know only the lost store.
     for repair in [GROUP, with_witness].map(|group| hosts[1].cluster().repair_replica(group, HostId(3), TIMEOUT)) {
         let ReplicaChange { replica, membership, .. } = repair.wait().unwrap();
         assert_eq!((replica, membership.hosts[&replica].store), (ReplicaId(4), hosts[3].info().store));

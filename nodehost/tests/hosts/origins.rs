@@ -148,7 +148,7 @@ fn extending_the_bootstrap_list_is_refused_and_the_new_hosts_serve_nothing() {
         node.expect_rejected(&group);
     }
 
-    // The remedy grows the group.
+    // Follow the remedy for the mismatch, which adds the second host to the group with `Join`.
     let group = one.start(bootstrap([1]));
     until("removal", || two.host.remove_data(GROUP).ok()?.wait().ok());
     let joined = two.start_as(12, ReplicaStart::Join).unwrap();

@@ -35,7 +35,7 @@ fn start(zones: &'static [&'static str], count: u64, groups: u64) -> Hosts {
     hosts
 }
 
-/// Creates groups on the first three hosts. Each holds its own ID.
+/// Creates groups on the first three hosts. Each group stores its own group ID as a value.
 fn create_groups(hosts: &Hosts, groups: u64) {
     let new = |id| NewGroup::new(GroupId(id), MACHINE, [1, 2, 3].map(HostId));
     let created: Vec<_> = (1..=groups).map(|id| hosts[1].cluster().create_group(new(id), TIMEOUT)).collect();

@@ -80,7 +80,7 @@ fn a_state_machine_that_returns_an_error_stops_its_replica_only() {
     let machine = |_: &Hosts, id, _| if id == 1 { List::failing_at(666) } else { List::default() };
     let cluster = Groups::new(Hosts::start(3, |_| {}), machine).with_groups(3);
     (1..=3).for_each(|g| assert_eq!(cluster.put(2, g, 1), 1));
-    // Host 1's replica of group 2 fails when the value reaches it; the others take it.
+    // Host 1's replica of group 2 fails when the value reaches it; the other replicas apply it.
     assert_eq!(cluster.put(2, 2, 666), 2);
     until("a stopped replica", || cluster.host(1).group::<List>(GroupId(2)).err());
     // A proposal that is forwarded to a stopped leader is lost, so wait until host 3 knows a new leader.

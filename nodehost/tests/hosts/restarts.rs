@@ -317,7 +317,7 @@ fn a_balanced_cluster_quiesces() {
     wait_for("even leaders", || leaders(&hosts).iter().all(|leaders| (10..=11).contains(leaders)));
     await_quiescence(&hosts);
     let terms = term_sum(&hosts, 1);
-    // Time for several plans on each host.
+    // Wait for several rounds of leader balancing on each host.
     std::thread::sleep(Duration::from_millis(8 * BALANCE_INTERVAL_MS));
     assert_eq!(term_sum(&hosts, 1), terms);
     assert!((1..=3).all(|i| hosts.host(i).info().quiesced == 31));

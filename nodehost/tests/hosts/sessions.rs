@@ -85,7 +85,7 @@ fn an_installed_snapshot_brings_the_sessions_with_it() {
     }
     wait_for("a truncated log", || cluster.group(cluster.leader(1), 1).info().first_index.0 > 100);
     cluster.open(down);
-    // Answered from the table of the replica that was sent the snapshot.
+    // The replica that received the snapshot answers these retries from the session table in that snapshot.
     assert_eq!(send(&cluster, down, &session, first, 1), answers[0]);
     assert_eq!(send(&cluster, down, &session, second, 2), answers[1]);
     assert!(cluster.group(down, 1).info().snapshots_installed >= 1);

@@ -31,7 +31,7 @@ for_each_kind!(
     replicas_know_their_children_after_replays_and_snapshots,
 );
 
-/// A parent with one count of key 10 and two of key 70.
+/// Starts a parent group whose counter is 1 for key 10, and 2 for key 70.
 fn with_counts<M: Kind>() -> Shards<M> {
     let shards = Shards::<M>::start();
     assert_eq!([10, 70, 70].map(|key| shards.increment(1, PARENT, key)), [1, 1, 2]);
@@ -203,7 +203,7 @@ fn snapshots_and_membership_changes_wait_until_the_child_has_a_quorum() {
     followers.iter().for_each(|probe| probe.hang(Call::CheckSplit));
     let parent = shards.group(leader, PARENT);
     let split = parent.split(CHILD, TYPE, &[50], TIMEOUT).unwrap();
-    // The leader has the child's only copy, and the parent takes writes again.
+    // The leader has the child's only copy, and the parent accepts writes again.
     wait_for("the drop", || shards.increment(leader, PARENT, 99) == 0);
     let change = parent.remove(ReplicaId(nth_after(leader, 1)), TIMEOUT).unwrap().wait();
     let second = parent.split(GroupId(3), TYPE, &[5], Duration::from_secs(2)).unwrap().wait();

@@ -104,7 +104,7 @@ fn while_storage_is_opened<T>(many: &ManyGroups<Filed<Sum>>, work: impl FnOnce()
 fn a_host_does_not_close_in_order_while_a_start_holds_its_directory() {
     let many = ManyGroups::<Filed<Sum>>::open(Threads::Compact, |_| {});
     let (closed, started) = while_storage_is_opened(&many, || many.host.close(Duration::from_secs(1)));
-    // On a slow machine a thread may be late as well, and is named first.
+    // On a slow machine a thread may also miss the deadline, and the error then names that thread instead.
     assert!(matches!(closed, Err(CloseError::InUse | CloseError::Hung(_))), "{closed:?}");
     assert!(matches!(started, Err(StartError::Closed(_))), "{started:?}");
 }
@@ -206,7 +206,7 @@ fn a_paused_group_does_not_wait_for_a_snapshot_thread() {
 
 #[test]
 fn a_host_closes_without_a_state_machine_that_hangs_and_names_its_group() {
-    // In the last case, the stalled thread gets no spare before the host closes.
+    // In the last case, no spare thread replaces the stalled thread before the host closes.
     type Change = fn(&mut NodeHostConfig);
     let patient: Change = |config| config.apply_stall_ms = 60_000;
     let cases: [(Threads, Call, Change); 4] = [

@@ -77,7 +77,8 @@ fn a_fenced_member_cannot_be_promoted() {
 fn wiped_host_cannot_vote_and_returns_under_new_replica_ids() {
     let mut cluster = Groups::start(1, 0);
     cluster.put_all(1, 1, 0..20);
-    // Host 3 misses what hosts 1 and 2 commit; then host 2 forgets it, while nobody leads.
+    // Host 3 misses what hosts 1 and 2 commit; then host 2 loses those entries with its data directory, while the group
+    // has no leader.
     cluster.close(3);
     cluster.put_all(1, 1, 20..40);
     cluster.close(2);

@@ -80,7 +80,7 @@ impl Single {
         connect([&self.host, &other.host]);
     }
 
-    /// Whether the host has had the control and bulk lanes in both directions.
+    /// Whether the host has established the connections of the control and bulk lanes, in both directions.
     fn has_connected(&self) -> bool {
         self.host.info().transport.connected >= 4
     }

@@ -13,8 +13,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a host's answer is cached. An endpoint changes only at a restart, which is detected, so the expiry only
-/// corrects an answer that raced with a restart.
+/// How long a host's answer is cached. An endpoint changes only when its host restarts, and the reconnection then
+/// invalidates the cached answer. So the expiry only corrects an answer that raced with a restart.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(60);
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -51,7 +51,7 @@ impl Advertised {
 type Answers = Mutex<BTreeMap<HostId, (Option<Advertised>, Time)>>;
 
 /// Answers the requests for the list of hosts and for this host's endpoint, for as long as `host` returns a handle. A
-/// host without an endpoint says so.
+/// host without an endpoint replies with `None`.
 pub fn serve(
     node: &Node,
     host: impl Fn() -> Option<NodeHost> + Send + Sync + 'static,

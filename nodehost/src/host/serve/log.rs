@@ -1,4 +1,4 @@
-//! The log of a server.
+//! Writes a server process's log messages to standard error.
 //!
 //! Invariant: printing never fails or blocks for long, whether the stream is closed, on a full volume, or not read. A
 //! thread writes the stream, and a caller waits for that thread only while the thread keeps up. Lines are lost
@@ -16,7 +16,7 @@ use tracing_subscriber::prelude::*;
 const WRITE_WAIT: Duration = Duration::from_millis(100);
 /// How long a caller waits for a line that may be the program's last.
 const LAST_WRITE_WAIT: Duration = Duration::from_secs(2);
-/// The most bytes that wait for a stream.
+/// The maximum size of the lines that are queued for output. Further lines are dropped.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 
 static STDERR: LazyLock<Arc<Stream>> = LazyLock::new(|| Stream::start(io::stderr()));
@@ -64,7 +64,7 @@ struct Queue {
     lines_done: u64,
     /// The lines dropped since the thread last took the queue.
     lines_lost: u64,
-    /// A caller has given up waiting, and the thread has not caught up since.
+    /// Whether a caller has timed out waiting for its line, and the output thread has not emptied the queue since.
     is_behind: bool,
 }
 
@@ -80,7 +80,7 @@ impl Stream {
                 if queue.lines_lost > 0 {
                     bytes.extend(format!("{} lines were lost\n", std::mem::take(&mut queue.lines_lost)).bytes());
                 }
-                // A failure has nowhere to be reported.
+                // Ignore a write error, because there is no other log to report it to.
                 let _ = MutexGuard::unlocked(&mut queue, || out.write_all(&bytes).and_then(|()| out.flush()));
                 queue.lines_done = lines;
                 queue.is_behind &= queue.lines > lines;

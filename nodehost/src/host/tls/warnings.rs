@@ -1,4 +1,5 @@
-//! Checks whether the host could start again with the TLS files that are on disk now, and for how long.
+//! Checks whether the host could start again with the TLS files that are on disk now, and whether a certificate expires
+//! soon.
 
 use super::{Files, Tls};
 use crate::TlsStatus;

@@ -17,12 +17,13 @@ use std::io;
 use std::net::Shutdown;
 use std::sync::{Arc, Weak};
 
-/// The most connections that have yet to prove their role. A further connection closes the oldest connection.
+/// The maximum number of connections whose caller has not been authenticated yet. A further connection closes the
+/// oldest connection.
 const HANDSHAKES_MAX: usize = 256;
-/// The kind of a refusal that may soon end.
+/// The failure `kind` of a temporary refusal, after which the client may retry.
 const NOT_READY: &str = "not_ready";
 
-/// A caller that has proven the role for its hello, and awaits the answer.
+/// A caller that is authorized for the protocol that its hello requests, and awaits the host's answer.
 pub(super) struct Greeted {
     pub(super) lines: Lines,
     pub(super) hello: Hello,
@@ -56,7 +57,7 @@ pub(super) fn greet(mut socket: Timed, tls: Option<&Credentials>, is_insecure: b
     match checked {
         Ok((hello, holder)) => Ok(Some(Greeted { lines, hello, holder })),
         Err(refusal) => {
-            // The caller may have left already.
+            // Ignore a write error: the caller may have disconnected already.
             let _ = lines.write(&Response::<Value>::Error(refusal.to_string()));
             Err(refusal)
         }
@@ -87,7 +88,8 @@ pub(super) fn welcome_client(
     answer.map_err(io::Error::other).and_then(|_| lines.into_link(level))
 }
 
-/// The connections that have yet to prove their role. Connections that send nothing cannot keep an administrator out.
+/// The connections whose caller has not been authenticated yet. At the limit the oldest is closed, so idle connections
+/// cannot lock an administrator out.
 #[derive(Default)]
 pub(super) struct Handshakes(Mutex<VecDeque<Weak<Socket>>>);
 

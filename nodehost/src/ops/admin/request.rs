@@ -17,7 +17,8 @@ pub(crate) type ExportTimeout = Within<1, 604_800_000>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum Request {
-    // Serde ignores the unknown fields of a variant without braces.
+    // Variants without fields have empty braces, because serde would otherwise ignore their unknown fields instead of
+    // rejecting them.
     Status {},
     Ping {},
     Groups {
@@ -79,7 +80,8 @@ pub(crate) enum Request {
     },
 }
 
-/// The options of the requests that move replicas. The executor checks their ranges.
+/// The options of the requests that move replicas. The executor of the rebalancing plan checks that the values are in
+/// range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Moves {
@@ -104,7 +106,7 @@ impl<'de> Deserialize<'de> for Unparsed {
     }
 }
 
-/// The member that is to lead.
+/// The target of a leader transfer, identified by its replica ID or by its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Target {

@@ -47,7 +47,7 @@ pub(crate) struct Server {
     path: PathBuf,
     endpoint_address: Option<SocketAddr>,
     shared: Arc<Shared>,
-    /// Shut down to wake the accepting thread.
+    /// One end of a socket pair. Shutting it down wakes the thread that accepts connections.
     waker: UnixStream,
     acceptor: Option<JoinHandle<()>>,
 }
@@ -115,7 +115,8 @@ impl Server {
         let shared = Arc::new(Shared { host, data_dir, options, handshakes, state, closing });
         let endpoint_address = endpoint.as_ref().map(|endpoint| endpoint.address);
         let mut server = Self { path, endpoint_address, shared: Arc::clone(&shared), waker, acceptor: None };
-        // Connections are refused until `listen`, so the mode that the umask gave is never used.
+        // Connections are refused until `listen`, so nobody can connect while the socket still has its default
+        // permissions.
         fs::set_permissions(&server.path, Permissions::from_mode(0o600))?;
         socket.listen(BACKLOG)?;
         socket.set_nonblocking(true)?;
@@ -192,20 +193,22 @@ impl Shared {
                 welcome_admin(&mut lines).map(|()| self.admit(lines, caller).into_iter().for_each(Reply::serve))
             }
             Hello::Client { level } => {
-                // The answer fits in the socket's buffer, and other clients wait for it.
+                // Write without blocking: the answer fits in the socket's buffer, and no other client is admitted until
+                // it is written.
                 lines.set_timeout(Duration::ZERO);
                 self.host.admit_client(caller, |answer| welcome_client(lines, level, answer))
             }
         }
     }
 
-    /// Tells the caller if there are too many requests. Does not block.
+    /// Admits a request, or sends the caller an error and returns `None` if too many requests are in progress. Does not
+    /// block.
     fn admit(self: &Arc<Self>, mut lines: Lines, caller: String) -> Option<Reply> {
         let Some(permit) = Permit::acquire(self) else {
             let limit = self.options.connections_max;
             let busy = format!("the admin socket has {limit} connections; retry, or raise admin.connections_max");
             lines.set_timeout(Duration::ZERO);
-            // The client may have left already.
+            // Ignore a write error: the client may have disconnected already.
             let _ = lines.write(&Response::<Value>::Error(busy));
             return None;
         };
@@ -225,7 +228,7 @@ impl Reply {
     /// Sends a progress line.
     ///
     /// # Errors
-    /// The client has left or stopped reading, or the host is closing. The command should then stop.
+    /// The client has disconnected or stopped reading, or the host is closing. The command should then stop.
     pub(crate) fn progress(&mut self, progress: &impl Serialize) -> io::Result<()> {
         self.pause(Duration::ZERO)?;
         self.lines.write(&Response::Progress(progress))
@@ -236,7 +239,7 @@ impl Reply {
         pages(rows).try_for_each(|page| self.progress(&page))
     }
 
-    /// Sleeps.
+    /// Sleeps for `duration`, unless the host closes first.
     ///
     /// # Errors
     /// Fails as soon as the host is closing.
@@ -247,7 +250,8 @@ impl Reply {
         if state.closed { Err(io::Error::other("the host is closing")) } else { Ok(()) }
     }
 
-    /// Checks the path of a new backup, which a caller on another machine cannot do.
+    /// Checks that a new backup's path is absolute and outside the directories that the host cleans up. A caller on
+    /// another machine cannot check this.
     pub(super) fn check_backup_dir(&self, dir: &Path) -> Result<(), String> {
         if !dir.is_absolute() {
             return Err(format!("the backup directory {dir:?} must be an absolute path"));
@@ -303,7 +307,7 @@ impl Drop for Permit {
     }
 }
 
-/// The text of a request, without the URLs that are refused because they may hold credentials.
+/// The text of a request, for the log. URLs that may contain credentials are replaced with a placeholder.
 fn loggable(line: &[u8]) -> String {
     let text = String::from_utf8_lossy(line.trim_ascii());
     let is_secret = |string: &str| string.contains("://") && string.contains(['@', '?']);

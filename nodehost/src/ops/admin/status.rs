@@ -6,7 +6,7 @@ use longboat_cluster::fenced::FenceReports;
 use longboat_transport::LinkFault;
 use serde_json::{Value, json};
 
-/// The most ranges that are listed.
+/// The maximum number of unsettled ranges, such as merging ones, that the status lists individually.
 const RANGES_MAX: usize = 20;
 
 pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> Value {
@@ -103,7 +103,7 @@ pub(crate) fn is_unhealthy(row: &GroupSummary) -> bool {
     row.problem.is_some() || row.leaderless || row.under_replicated
 }
 
-/// The known hosts, and those that a membership names.
+/// Describes this host's peers: the hosts that it knows of, and the hosts of its groups' members.
 fn peers(host: &NodeHost) -> Value {
     let mut peers = std::collections::BTreeMap::new();
     for known in host.hosts().into_iter().filter(|known| known.host != host.id() && !known.retired) {

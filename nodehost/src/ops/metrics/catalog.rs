@@ -142,7 +142,8 @@ impl Sample<'_> {
         .by("cause", [("invariant", self.info.violations), ("state_machine", self.info.machine_failures)]);
     }
 
-    /// An empty list has one series without labels, so that its metric always exists.
+    /// Adds the metrics that have a group ID as a label. A metric with no group to report gets one series without
+    /// labels, so that the metric always exists.
     fn named_groups(&self, out: &mut Exposition) {
         let metrics = [
             ("hottest_group_commits_per_second", "Ten of the groups that commit the most entries here."),

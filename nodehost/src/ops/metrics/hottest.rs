@@ -1,19 +1,19 @@
 //! Finds the groups that commit the most entries or answer the most reads, by comparing the counts of two scrapes.
 //!
-//! Invariant: a group that a metric names stays named until a clearly hotter group takes its place. Each new name is a
-//! new time series. Without this rule, each scrape would name different groups by chance when many groups have equal
-//! load.
+//! Invariant: a group that appears in a metric's labels (a *named* group) stays there until a clearly hotter group
+//! takes its place. Each newly named group creates a new time series. Without this rule, each scrape would name
+//! different groups by chance when many groups have equal load.
 
 use crate::GroupId;
 use longboat_engine::GroupShared;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The number of groups that a metric names.
+/// The maximum number of groups that appear in the labels of one metric.
 pub(super) const NAMED_GROUPS: usize = 10;
-/// The shortest time that rates cover. A scrape that comes sooner repeats the previous rates.
+/// The minimum interval over which rates are computed. A scrape that comes sooner repeats the previous rates.
 const WINDOW_MIN: Duration = Duration::from_secs(1);
-/// The time in which a group's heat halves.
+/// The half-life of a group's heat, which is a decaying count of its recent commits or reads.
 const HALF_LIFE: Duration = Duration::from_secs(30);
 /// A group replaces a named group only if its heat exceeds the named group's heat by this factor and margin. Chance
 /// rarely causes such a difference, even among thousands of equal groups.
@@ -45,7 +45,7 @@ impl Hottest {
     }
 }
 
-/// The hottest groups by one count.
+/// The hottest groups by one measure: either commits or reads.
 #[derive(Default)]
 struct Ranking {
     /// Sorted by group.
@@ -58,7 +58,7 @@ struct Load {
     group: GroupId,
     count: u64,
     per_second: f64,
-    /// The recent growth of the count, which decays.
+    /// The sum of the recent increases of `count`, with exponential decay.
     heat: f64,
 }
 

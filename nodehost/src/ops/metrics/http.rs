@@ -14,7 +14,7 @@ pub(crate) enum Route {
     Readiness,
 }
 
-/// A status that carries no answer about the host.
+/// The reason why an HTTP request is rejected with a 4xx status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {
     Malformed,

@@ -21,10 +21,12 @@ use std::time::{Duration, Instant};
 
 /// The pause after a failed accept or poll, for example while the process has no file descriptors.
 const BACKOFF: Duration = Duration::from_millis(100);
-/// The bytes discarded after a response. Closing a socket with unread bytes resets it, which can lose the response.
+/// The maximum number of request bytes that are read and discarded after a response. Closing a socket with unread bytes
+/// resets it, which can lose the response.
 const DISCARD_BYTES_MAX: usize = 64 << 10;
 
-/// The answers of a listener. A probe fails with its reason, and must not block.
+/// Supplies the metrics and probe results that the listener serves. A probe must not block, and returns the reason if
+/// it fails.
 pub(crate) trait Source: Send + Sync {
     fn metrics(&self) -> String;
     fn health(&self) -> Result<(), &'static str>;
@@ -131,7 +133,8 @@ impl Bound {
         }
     }
 
-    /// Accepts at most half of the limit, so that each connection is polled before a later one can replace it.
+    /// Accepts at most half of `connections_max` connections per call, so that each connection is polled before a later
+    /// one can replace it.
     fn accept(&self, connections: &mut VecDeque<Connection>) {
         for _ in 0..self.connections_max / 2 {
             let socket =
@@ -197,7 +200,8 @@ impl Connection {
                 self.state = State::writing(&response, request);
                 self.transfer(source)
             }
-            // Nothing was polled for, so the event is an error or a hang-up.
+            // In these states the socket is polled for neither reading nor writing, so the event is an error or a
+            // hang-up.
             State::Queued(_) | State::Collecting(_) => Ok(false),
             State::Writing { response, written } => {
                 *written += self.socket.write(&response[*written..])?;
@@ -228,7 +232,8 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        // Unlike a close, this also works while a forked child holds a copy of the descriptor.
+        // Unlike closing the socket, a shutdown wakes the listener thread even while a forked child holds a copy of the
+        // descriptor.
         let _ = self.stop.shutdown(Shutdown::Both);
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the metrics listener panicked");

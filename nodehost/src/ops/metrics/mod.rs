@@ -2,7 +2,7 @@
 //! A test generates the tables of `docs/reference/metrics.md` from their help texts.
 //!
 //! Invariants: the number of series depends on the number of peers, not on the number of groups. At most thirty groups
-//! are named. A scrape wakes no group but the catalog's.
+//! appear in labels. A scrape wakes no group but the catalog's.
 
 mod activity;
 mod catalog;

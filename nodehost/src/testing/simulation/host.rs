@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The work of one step of a background job, in bytes.
 const JOB_STEP_BYTES: usize = 256 << 10;
-/// The chance that a worker runs in a round, in thousandths. Skipped rounds vary the batches.
+/// The chance that a worker runs in a round, in thousandths. Skipping rounds at random varies how entries are batched.
 const WORKER_PERMILLE: u32 = 800;
 
 /// The time of all hosts, which only the simulation advances.
@@ -100,7 +100,7 @@ impl SimHost {
             None => SnapshotStore::new(disk, config.data_dir.join("snapshots")),
         };
         let mut engine = config.engine(&crate::HostOptions::default(), seed, incarnations.incarnation());
-        // Further threads would keep a seed from replaying.
+        // Open state machines one at a time, because extra threads would make the run nondeterministic.
         engine.opens_max = 1;
         let notifiers = Notifiers::separate(&engine);
         let (jobs, transport) =

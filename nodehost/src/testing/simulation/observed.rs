@@ -27,14 +27,14 @@ use std::sync::Arc;
 /// The number of queries checked after a batch. Recoveries and opens are rare and can change any part of the state, so
 /// all queries are checked after them.
 const BATCH_QUERIES: usize = 4;
-/// The events kept for a failure's report.
+/// The number of recent events that are kept for the report of a failure.
 const EVENTS_MAX: usize = 12;
 /// The chance that a host crashes during a batch, in thousandths.
 const APPLY_CRASH_PERMILLE: u32 = 15;
 /// The chance of a crash during `open`, `sync` or `recover`, in thousandths. These calls are much rarer than batches.
 const OTHER_CRASH_PERMILLE: u32 = 100;
 
-/// What one seed has done and found.
+/// The statistics, the recent events and the first failure of one seed's run.
 #[derive(Default)]
 pub(super) struct Record {
     pub(super) report: Report,
@@ -63,7 +63,7 @@ impl Record {
     }
 }
 
-/// One process of a host, as its state machine and views see it.
+/// One run of a simulated host from start to crash, shared by the wrappers of its state machines and snapshot views.
 #[derive(Clone)]
 pub(super) struct Process {
     host: HostId,
@@ -87,8 +87,8 @@ impl Process {
         }
     }
 
-    /// Sometimes stops the disk at one of its next writes. That write comes from the state machine if the state machine
-    /// writes often enough.
+    /// With the given chance, crashes the host by stopping its simulated disk at one of the next writes. That write
+    /// comes from the state machine if the state machine writes often enough.
     fn maybe_crash(&self, permille: u32) {
         if let Some(rng) = &mut self.record.lock().crashes
             && self.is_alive()
@@ -99,7 +99,8 @@ impl Process {
         }
     }
 
-    /// Calls the state machine, and reports an error or panic. Groups that share keys may ask to wait for each other.
+    /// Calls the state machine, and reports an error or panic. A deferred recovery or an obsolete state is not
+    /// reported, because groups that share keys may have to wait for each other.
     fn call<T>(&self, name: &str, call: impl FnOnce() -> Result<T, MachineError>) -> Result<T, MachineError> {
         catching(call).inspect_err(|error| {
             if !matches!(error, MachineError::RecoveryDeferred(_) | MachineError::StateObsolete(_)) {
@@ -193,7 +194,8 @@ struct Observed<S: Checkable> {
     references: Arc<Mutex<References<S>>>,
     /// The results of the last batch, until they are delivered.
     results: Vec<Result<S::Output, RequestError>>,
-    /// A suspect other than `apply` to name in a failure, if the state did not come from `apply` alone.
+    /// Text for a failure message that names another possible cause than `apply`. It is set once the state has been
+    /// loaded from a snapshot or from storage.
     origin: String,
 }
 
@@ -283,7 +285,7 @@ impl<S: Checkable> DynMachine for Observed<S> {
         {
             completion.complete(first, checked.into_iter());
         }
-        // Holds results only after a failed batch.
+        // The wrapped state machine still has undelivered results only if its last batch failed.
         self.machine.deliver(results);
     }
 
@@ -348,7 +350,7 @@ impl<S: Checkable> DynMachine for Observed<S> {
             Ok(_) => {
                 let difference = format!("at index {index}, check_split returned {checked:?}, unlike the reference");
                 self.differs(FailureKind::Apply, &difference);
-                // The child has no reference.
+                // Refuse the split, because the child would have no reference state machine to be compared with.
                 return Err(SplitRefusal::rejected("the replica has diverged"));
             }
             Err(error) => {

@@ -1,6 +1,6 @@
 //! The reference state machine, and the results that every replica must show at each index.
 //!
-//! Invariant: the reference applies each committed command once and alone, before any replica does.
+//! Invariant: the reference applies each committed command once, in a batch of its own, before any replica does.
 
 use super::{Checkable, QueryGenerator};
 use crate::testing::Random;
@@ -11,7 +11,7 @@ use longboat_rsm::{RecoveredFiles, Split, SplitMethod, StopSignal, WitnessMachin
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-/// The queries whose answers are recorded for each state.
+/// The number of generated queries whose answers are recorded for each state of the reference.
 pub(super) const QUERIES: usize = 32;
 /// The most characters of one value in a message.
 const SHOWN_CHARS_MAX: usize = 400;
@@ -25,14 +25,14 @@ pub(super) struct Oracle<S: Checkable> {
     commands: BTreeMap<Index, (Vec<u8>, S::Output)>,
     /// The state at index zero, and after each command and split.
     states: BTreeMap<Index, State<S>>,
-    /// The first commands, which only set the group up.
+    /// The number of initial commands that only set the group up.
     setup: u64,
     /// The index of the last setup command or split.
     baseline: Index,
     has_effect: bool,
 }
 
-/// All that can be seen of a state from outside.
+/// The observable part of a state machine's state: its hash, and its answers to the generated queries.
 struct State<S: Checkable> {
     hash: Option<u64>,
     answers: Vec<Result<S::Answer, RequestError>>,
@@ -64,7 +64,7 @@ impl<S: Checkable> Oracle<S> {
         self.commands.len() as u64
     }
 
-    /// Whether a command has made a difference that can be seen.
+    /// Whether a command has visibly changed the reference's state hash, answers or outputs.
     pub(super) fn has_effect(&self) -> bool {
         self.has_effect
     }
@@ -121,8 +121,8 @@ impl<S: Checkable> Oracle<S> {
         self.reference.check_split(split).is_ok()
     }
 
-    /// Applies an accepted split as the engine does, and returns `child` with its part. `rebuild` creates the child's
-    /// state machine again.
+    /// Applies an accepted split as the engine does, and returns `child` with the part of the state that has moved to
+    /// it. `rebuild` creates the child's state machine again.
     pub(super) fn split(
         &mut self,
         split: &Split,

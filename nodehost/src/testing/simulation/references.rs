@@ -1,4 +1,5 @@
-//! The references of a run's groups. When a reference accepts a split, a reference for the child is added.
+//! The reference state machines of a simulation, one for each group. When a reference accepts a split, a reference for
+//! the child is added.
 
 use super::oracle::Oracle;
 use super::{Checkable, Machines, QueryGenerator};
@@ -22,7 +23,8 @@ pub(super) struct References<S: Checkable> {
 }
 
 impl<S: Checkable> References<S> {
-    /// The first `setup` commands do not count as an effect.
+    /// Creates the first group's reference. The check that some command has changed the state ignores the first `setup`
+    /// commands.
     pub(super) fn new(
         machines: Machines,
         query: QueryGenerator<S>,

@@ -94,7 +94,7 @@ struct World<'a, S: Checkable> {
     job_permille: u32,
     record: Arc<Mutex<Record>>,
     references: Arc<Mutex<References<S>>>,
-    /// The ID of the last child that was proposed.
+    /// The group ID of the child in the most recently proposed split.
     last_child: GroupId,
     /// Dropped after the reference, which uses it.
     _reference_storage: Storage,
@@ -136,7 +136,8 @@ impl<'a, S: Checkable> World<'a, S> {
         })
     }
 
-    /// Returns whether a command had an effect, or `None` at the first failure, which is in the record.
+    /// Runs the seed, and returns whether any command changed the state machine. Returns `None` at the first failure,
+    /// whose details are stored in `self.record`.
     fn run(&mut self) -> Option<bool> {
         self.commit(self.simulation.commands, FAULT_PERMILLE)?;
         self.record.lock().crashes = None;
@@ -156,7 +157,8 @@ impl<'a, S: Checkable> World<'a, S> {
         Some(references.has_effect())
     }
 
-    /// Releases the hosts. Errors of state machines that find their disk stopped are not failures.
+    /// Stops each host's disk and then drops the host. Errors that state machines get from a stopped disk do not fail
+    /// the simulation.
     fn end(&mut self) {
         for node in &mut self.nodes {
             node.storage.disk().discard();
@@ -201,7 +203,8 @@ impl<'a, S: Checkable> World<'a, S> {
             let mut is_done = true;
             for (group, applied) in &applied {
                 for replica in world.replicas(*group).filter(|replica| replica.published.snapshot() < *applied) {
-                    // Refused or ignored while another save is in progress.
+                    // The request is refused or ignored while another save is in progress, so it is repeated in each
+                    // tick.
                     let deadline = replica.deadline_after(Duration::from_millis(STALL_MS));
                     drop(replica.enqueue_snapshot(SnapshotOptions::default(), deadline));
                     is_done = false;
@@ -300,7 +303,8 @@ impl<'a, S: Checkable> World<'a, S> {
         drop(longboat_cluster::split::split(&parent, self.last_child, &factory, &argument, SPLIT_TIMEOUT));
     }
 
-    /// Proposes a batch at any replica. Its results are checked where they are computed.
+    /// Proposes a batch at any replica. The results are dropped here, because `Observed` checks them when each replica
+    /// applies the batch.
     fn propose(&mut self) {
         let Some((_, replica)) = self.any_replica() else { return };
         let count = *self.rng.pick(&[1, 1, 1, 2, 4, 8]);

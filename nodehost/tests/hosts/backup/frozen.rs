@@ -15,7 +15,7 @@ use testkit::*;
 /// The directory that freezes. It is below the data directory, since a custom file system gets no other paths.
 const VOLUME: &str = "volume";
 const GROUPS: u64 = 6;
-/// The values of a group whose export does not fit in a few blocks.
+/// The number of 8-byte words in the large group's snapshot, so that its export spans many blocks.
 const LARGE: u64 = 300_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ struct Shared {
     blocked: AtomicU64,
     /// The finished syncs and removals of directories in the volume.
     directory_calls: AtomicU64,
-    /// The snapshot directory takes no more files.
+    /// Whether creating a file in the snapshot directory fails, as on a full disk.
     is_data_full: AtomicBool,
 }
 

@@ -173,7 +173,7 @@ fn a_hold_keeps_commands_waiting_but_neither_reads_nor_admission_notice_it() {
     put(&group, 1);
     let node = hosts[1].cluster().node().clone();
     node.host().hold_commands(7, None, node.rpc().after(TIMEOUT));
-    // A round that began before the hold may still take commands.
+    // A worker round that began before writes were paused may still accept commands, so let it finish first.
     (0..2).for_each(|_| assert_eq!(read(&group), 1));
     let mut held = Vec::new();
     for _ in 0..20 {

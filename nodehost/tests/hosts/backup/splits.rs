@@ -1,4 +1,4 @@
-//! Backups beside splits: every key is in one export.
+//! Backups that run concurrently with splits: every key ends up in exactly one export.
 
 use super::{attempt, cancel_at, patient, proceed};
 use crate::splits::shards::{CHILD, PARENT, Shards, TYPE};
@@ -9,7 +9,7 @@ use testkit::*;
 
 const GRANDCHILD: GroupId = GroupId(3);
 
-/// A parent with one count each of the keys 10 and 70.
+/// Starts a parent group in which the counters of the keys 10 and 70 are both 1.
 fn with_counts() -> Shards<Counters> {
     let shards = Shards::start();
     assert_eq!([10, 70].map(|key| shards.increment(1, PARENT, key)), [1, 1]);

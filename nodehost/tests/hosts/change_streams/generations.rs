@@ -12,7 +12,7 @@ const CONSUMER: u64 = 4;
 
 #[derive(Default)]
 struct Link {
-    /// The consumer's next frame that names the cursor stalls its link.
+    /// If set, the consumer's link stalls at the next frame that contains the cursor's name.
     is_armed: bool,
     /// The other end of the stalled link, and the frames that wait on it.
     stalled: Option<(u64, Vec<Bytes>)>,

@@ -230,7 +230,7 @@ fn it_keeps_trying_the_endpoints_that_no_connected_host_lists() {
     wait_for("a listing without host 2", || connection.hosts().len() == 1);
     hosts.open_with(2, |setup| {
         listen_on(address)(setup);
-        // Otherwise host 1 would list it again.
+        // Do not introduce the host to its peers, or host 1 would include it in its list of hosts again.
         setup.is_introduced = false;
     });
     wait_for("the connection", || hosts[2].external_clients() == 1);

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use testkit::*;
 
-/// A connection after its hello.
+/// Connects to the host's endpoint as an external client, and sends the hello line.
 fn greeted(host: &NodeHost) -> TcpStream {
     let mut stream = TcpStream::connect(host.endpoint_address().unwrap()).unwrap();
     stream.write_all(b"{\"longboat\":\"client\",\"level\":4}\n").unwrap();
@@ -119,7 +119,7 @@ fn clients_that_hold_too_much_memory_are_closed_and_others_are_served() {
     assert_eq!(bag(&connection).propose(GROUP, &7, TIMEOUT).wait(), Ok(1));
 }
 
-/// The answers that exist, and the most that have existed at once.
+/// The number of `Large` answers in memory now, and the peak of that number.
 static ANSWERS: AtomicUsize = AtomicUsize::new(0);
 static ANSWERS_MAX: AtomicUsize = AtomicUsize::new(0);
 
@@ -151,7 +151,7 @@ impl StateMachine for LargeAnswers {
     }
 
     fn lookup(&self, (): ()) -> Result<Large, MachineError> {
-        // The lookup fills a time slice.
+        // Sleep so that each lookup uses up a whole time slice of its worker.
         std::thread::sleep(Duration::from_millis(3));
         ANSWERS_MAX.fetch_max(ANSWERS.fetch_add(1, Relaxed) + 1, Relaxed);
         Ok(Large)

@@ -1,4 +1,4 @@
-//! Commands without a session, while the replica that takes them is moved away.
+//! Commands without a session, while the replica that receives them is moved to another host.
 
 use super::GROUP;
 use super::machines::{Bag, Texts};
@@ -50,7 +50,7 @@ fn moving_a_follower_fails_no_command() {
     no_outcome_is_unknown(|[_, follower]| follower);
 }
 
-/// The follower's state machine is held, so only a command that goes to another replica can complete.
+/// The follower's state machine is blocked, so only a command that goes to another replica can complete.
 #[test]
 fn a_client_passes_over_its_own_follower_while_that_is_being_replaced() {
     let hosts = Hosts::start(4, |setup| setup.factory::<Bag>("bag"));

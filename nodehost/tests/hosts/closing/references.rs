@@ -1,4 +1,4 @@
-//! A closed host keeps nothing of the application's, and is freed with its last handle.
+//! A closed host keeps no reference to the application's objects, and is freed with its last handle.
 
 use longboat::*;
 use std::any::Any;

@@ -20,7 +20,8 @@ fn setup(s: &mut Setup) {
     s.factory::<Filed<Counters>>("counters");
 }
 
-/// An initialized cluster in which group `n` holds `n`, and is on three hosts from host `n` on.
+/// An initialized cluster in which group `n` stores the value `n`, and has replicas on three consecutive hosts,
+/// starting at host `n`.
 fn cluster(count: u64, groups: u64) -> Hosts {
     let hosts = Hosts::start(count, setup);
     hosts.finalized();
@@ -286,9 +287,9 @@ fn start_by_hand(hosts: &Hosts, group: u64, id: u64) {
     put(&hosts[id].start_replica(bootstrap([id]), group_config(group, id), Sum::default).unwrap(), 7);
 }
 
-/// The hosts that may hide a group from a backup of host 1.
+/// The silent hosts that a backup at host 1 suspects of having a group that the backup lacks.
 fn hiding(hosts: &Hosts) -> Vec<HostId> {
-    // The catalog must answer, or every silent host would count.
+    // The catalog must answer, or the backup would suspect every silent host.
     hosts[1].cluster().policy(TIMEOUT).wait().unwrap();
     let mut options = BackupOptions::default();
     options.barrier_timeout = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! A host begins a group by hand only if the catalog agrees.
+//! A host bootstraps a group through `start_replica` only if the catalog permits it.
 
 use longboat::*;
 use testkit::*;
@@ -10,12 +10,12 @@ fn defaults(setup: &mut Setup) {
     setup.factory::<Counters>("counters");
 }
 
-/// What a program does at every start.
+/// Bootstraps the group's replica on host `id`, as an application does at every start.
 pub(super) fn start(hosts: &Hosts, id: u64, members: impl IntoIterator<Item = u64>) -> Result<Group<Sum>, StartError> {
     hosts[id].start_replica(bootstrap(members), group_config(GROUP.0, id), Sum::default)
 }
 
-/// A new cluster whose first three hosts have bootstrapped the group at the same time. The group holds 5.
+/// A new cluster whose first three hosts have bootstrapped the group at the same time. The group's sum is 5.
 fn with_group(count: u64) -> Hosts {
     let hosts = Hosts::start(count, defaults);
     hosts.found();
@@ -89,7 +89,7 @@ fn an_initial_member_that_joins_takes_its_seat_with_its_first_report() {
             hosts.put::<Sum>(1, GROUP, 5);
             assert_eq!(read(&joined), 5);
         }
-        // This makes the host report.
+        // This call makes the host report its replicas to the catalog.
         hosts[3].cluster().stray_replicas(TIMEOUT).wait().unwrap();
         hosts.wipe(3);
         hosts.open(3);

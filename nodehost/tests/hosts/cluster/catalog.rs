@@ -297,7 +297,7 @@ fn a_replica_of_an_unknown_catalog_is_kept_while_the_hosts_that_know_it_are_down
     (4..=6).for_each(|id| hosts.close(id));
     std::fs::write(&file, old_file).expect("writes");
     (1..=4).for_each(|id| hosts.open(id));
-    // The second group is mirrored after the end of the round that mirrored the first.
+    // The catalog records the second group only after the round that recorded the first group has ended.
     for group in [1, 2] {
         by_hand(&hosts[4], group, 1, &[4]);
         wait_for("the mirror", || state(&hosts[1], group) == Some(GroupState::Live));

@@ -7,12 +7,12 @@ use testkit::*;
 
 const GROUPS: [GroupId; 4] = [GroupId(1), GroupId(2), GroupId(3), GroupId(4)];
 
-/// Each group starts on the first three hosts, and holds its own ID.
+/// Each group starts on the first three hosts, and stores its own group ID as a value.
 fn start(count: u64) -> Hosts {
     start_in(count, &[])
 }
 
-/// `zones` has the zones of the first hosts.
+/// Like `start`, but assigns `zones` to the first hosts, in order.
 fn start_in(count: u64, zones: &'static [&str]) -> Hosts {
     let hosts = Hosts::start(count, |s: &mut Setup| {
         s.factory::<List>("list");

@@ -40,8 +40,8 @@ fn with_unmanaged_group(count: u64, members: std::ops::RangeInclusive<u64>) -> H
     hosts
 }
 
-/// Waits until a host that still awaits some peer has asked about its fence again. An answer from a newly added host
-/// shows that the question was repeated.
+/// Waits until a host that still awaits some peer has asked its peers again whether they have fenced it. An answer from
+/// a newly added host shows that the question was repeated.
 fn await_round(hosts: &mut Hosts, id: u64) {
     let new = HostId(hosts.add_host());
     let node = &Arc::clone(hosts[id].cluster().node());
@@ -257,7 +257,7 @@ fn a_replica_that_has_missed_the_repair_does_not_fence_the_host_again() {
     hosts.close(4);
     repair(&hosts, 5);
     hosts.put::<Sum>(5, GroupId(1), 1);
-    // Only its own replica can tell it of the repair now.
+    // With hosts 1 to 3 down, host 5 can learn of the repair only from its own replica.
     (1..=3).for_each(|id| hosts.abort(id));
     hosts.restart(5);
     wait_for("its replay", || !own_replica(&hosts[5]).membership.removed.is_empty());
@@ -348,7 +348,8 @@ fn repaired_members_that_are_bootstrapped_again_are_ignored() {
     assert_disputed(&hosts[2], 3);
 }
 
-/// Moves the replicas of hosts 2 and 3 to hosts 4 and 5, and closes those. Snapshots cover the moves.
+/// Moves the replicas of hosts 2 and 3 to hosts 4 and 5, and closes hosts 4 and 5. The replicas' snapshots include the
+/// membership changes.
 fn with_moved_members(mut hosts: Hosts) -> Hosts {
     for from in [2, 3] {
         let to = hosts.add_host();

@@ -1,4 +1,5 @@
-//! Rollbacks, restores and recoveries follow each other, and still no key has two owners and no loss goes unreported.
+//! After any sequence of rollbacks, restores and recoveries, no key belongs to two groups, and every data loss is
+//! reported.
 //!
 //! This file has the shared set-up, and the tests of backups and restores.
 
@@ -33,7 +34,7 @@ pub(super) fn setup(s: &mut Setup) {
     s.factory_with::<Counters>("m", |new| new.config(config).adopts(|_| true));
 }
 
-/// Hosts with `G`, which has counted the key 70 once.
+/// Creates the group `G` on the hosts in `on`, and increments its counter for key 70 once.
 pub(super) fn prepare(hosts: Hosts, has_catalog: bool, on: &[u64]) -> Hosts {
     hosts.connected();
     hosts.finalized();
@@ -49,7 +50,7 @@ pub(super) fn start(count: u64, on: &[u64]) -> Hosts {
     prepare(Hosts::in_memory(count, setup), true, on)
 }
 
-/// An attempt that skips the groups that are unavailable.
+/// Makes one backup attempt, which skips the groups that are unavailable.
 fn attempt(hosts: &Hosts, dir: &TempDir) -> Result<BackupManifest, BackupError> {
     attempt_with(hosts, dir, true)
 }
@@ -134,7 +135,7 @@ fn start_beside_catalog(count: u64) -> Hosts {
     hosts
 }
 
-/// Restarts hosts on empty directories, and keeps their own.
+/// Restarts hosts on empty directories, and leaves their real data directories intact.
 fn misdirect(hosts: &mut Hosts, ids: &[u64]) -> TempDir {
     let wrong = temp_dir();
     ids.iter().for_each(|id| hosts.abort(*id));
@@ -394,7 +395,7 @@ fn a_member_that_awaited_its_promotion_is_not_restored() {
     wait_for("three voters", || voters() == Some(3));
 }
 
-/// Whether health calls the group missing.
+/// Whether the health check at host `at` reports the group as missing.
 pub(super) fn is_missing(hosts: &Hosts, at: u64, group: GroupId) -> bool {
     let health = hosts[at].cluster().health(TIMEOUT).wait().unwrap();
     let is_it = |finding: &Finding| finding.kind == FindingKind::Missing && finding.groups.contains(&group);
@@ -412,7 +413,7 @@ fn a_group_that_a_restore_left_out_stays_missing_if_its_online_restore_is_interr
     claim(&hosts, 1, &complete);
     wait_for("the finding", || is_missing(&hosts, 1, OTHER));
 
-    // The backup vanishes once the ID is reserved.
+    // Interrupt the restore by moving the backup's directory away once the group ID is reserved.
     let (path, moved) = (complete.path().to_owned(), hidden.path().join("backup"));
     wait_for("the interruption", || {
         let (path, moved) = (path.clone(), moved.clone());

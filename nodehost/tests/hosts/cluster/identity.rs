@@ -22,7 +22,7 @@ fn setup(s: &mut Setup) {
     s.factory_with::<Counters>("m", |factory| factory.config(config).adopts(|_| true));
 }
 
-/// Hosts with `G`, which has counted the key 70 once.
+/// Starts hosts with the group `G`, whose counter for key 70 is 1.
 fn start(count: u64, has_catalog: bool, on: &[u64]) -> Hosts {
     let hosts = Hosts::in_memory(count, setup);
     hosts.connected();

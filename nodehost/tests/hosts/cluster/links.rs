@@ -1,4 +1,5 @@
-//! Hosts that run, but ignore or cannot reach each other: health says so, and nothing gives them up.
+//! Hosts that run, but ignore or cannot reach each other: the health check reports them, and no operation treats them
+//! as lost.
 
 use longboat::planner::PlanOptions;
 use longboat::view::{Finding, FindingKind, Health};
@@ -16,7 +17,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// The delay of a frame on a slow network.
 const LATENCY: Duration = Duration::from_millis(20);
 
-/// The group is started by hand on the first three hosts, so its membership names no stores.
+/// The group is started by hand on the first three hosts, so its membership records no store IDs.
 fn start(count: u64) -> Hosts {
     let hosts = Hosts::start(count, |s| s.factory_with::<List>("list", |factory| factory.adopts(|id| id == GROUP)));
     hosts.finalized();
@@ -63,7 +64,7 @@ fn a_majority_that_returns_from_wrong_directories_is_kept_and_the_other_replica_
         assert!(found.cause.contains("host 1 ignores") && !found.remedy.contains("recover"), "{found:?}");
     }
     wait_for("a recovery without work", || preview(&hosts, 1, &[]).is_ok_and(|report| report.groups.is_empty()));
-    // Only an operator knows that the majority has not begun anew.
+    // Only an operator knows that the majority has not bootstrapped the group again with an empty state.
     let plan = hosts[2].cluster().layout().wait().unwrap().plan(&PlanOptions::default()).unwrap();
     assert_eq!(plan.steps, []);
 
@@ -174,7 +175,7 @@ fn the_controller_does_not_count_the_far_end_of_a_broken_link_as_down() {
     hosts.create(marker, "list", &[2]).unwrap();
     // Every host has a broken link, so no other host could do better.
     cut(&hosts, vec![[1, 2], [3, 4], [4, 5]]);
-    // Only a survey after the cut finds this.
+    // Stop a replica as a marker: only a survey that runs after the links were cut can report it.
     hosts[2].stop_replica(marker).unwrap();
     wait_for("a wait for the stopped group alone", || {
         let waiting = [1, 3].into_iter().find_map(|id| controller(&hosts, id)).unwrap_or_default().waiting;
@@ -240,7 +241,7 @@ fn a_voter_that_answers_but_gets_no_entries_is_an_error() {
     hosts.put::<List>(1, GROUP, 1);
     let leader = hosts.leader(GROUP);
     let (stuck, is_lossy) = (leader % 3 + 1, Arc::new(AtomicBool::new(true)));
-    // No other frame has these bytes.
+    // The value is distinctive, so only the frames that carry its entry contain these bytes.
     let (value, loses) = (0x1234_5678_9abc_def0_u64, Arc::clone(&is_lossy));
     hosts.network().intercept(move |_, to, frame| {
         let has_entry = frame.windows(8).any(|bytes| bytes == value.to_le_bytes() || bytes == value.to_be_bytes());

@@ -28,7 +28,7 @@ fn a_host_without_its_placement_file_is_reported_and_not_safe_to_stop() {
     assert_eq!(missing_files(&hosts[1]), [""; 0]);
     hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
     let (file, moved) = (hosts.dir(2).join("placement"), aside.path().join("placement"));
-    // First the host has written the file, and then it has only read it.
+    // In the first iteration the running host has written the file. In the second it has only read the file.
     for _ in 0..2 {
         hosts.read::<List>(2, GROUP);
         std::fs::rename(&file, &moved).unwrap();

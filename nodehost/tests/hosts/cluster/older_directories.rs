@@ -12,7 +12,7 @@ fn defaults(setup: &mut Setup) {
     setup.factory::<Counters>("counters");
 }
 
-/// Three hosts with default settings, whose group holds 5. They began it as release 0.1.4 does.
+/// Three hosts with default settings, whose group has the sum 5. They bootstrapped the group as release 0.1.4 does.
 fn upgraded() -> Hosts {
     let mut hosts = Hosts::start(0, defaults);
     for _ in 1..=3 {

@@ -605,7 +605,7 @@ fn crash_between_the_snapshot_and_its_records_loses_nothing() {
     assert_eq!(hosts.read::<List>(1, G), [1, 2]);
     hosts.abort(1);
 
-    // The old epoch's journal, beside the new epoch's files.
+    // Combine the old epoch's journal with the new epoch's snapshot files in one data directory.
     copy(&hosts.dir(1).join("snapshots"), &before.path().join("snapshots"));
     copy(before.path(), hosts.dir(1));
     let saves = hosts.probe(1).count(Call::Save);

@@ -1,5 +1,5 @@
-//! A restore or a recovery overlooks no relative that may own its keys, whether the relative is present, gone or only
-//! reserved.
+//! A restore or a recovery of a group considers every group related to it by splits that may own its keys, whether the
+//! relative is present, gone or only reserved.
 
 use super::histories::{
     CHILD, G, THIRD, assert_child_returns_superseded, assert_owned, back_up, delete, is_missing, move_child, only,
@@ -61,7 +61,7 @@ fn assert_not_recovered(hosts: &Hosts, group: GroupId, why: &str) {
     assert!(found.and_then(|one| one.reason.as_ref()).is_some_and(|reason| reason.contains(why)), "{report:?}");
 }
 
-/// Checks that the restore of `CHILD` is refused for a gone relative.
+/// Checks that the restore of `CHILD` is refused because the related group `gone` has no reachable state.
 #[track_caller]
 fn assert_awaits(hosts: &Hosts, dir: &TempDir, gone: GroupId) {
     let refused = hosts[1].cluster().restore(dir, only(&[CHILD])).wait();

@@ -14,7 +14,7 @@ const GROUPS: [GroupId; 4] = [GroupId(1), GroupId(2), GroupId(3), GroupId(4)];
 /// The pause before each poll, so that polling does not keep the cluster busy.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Hosts with a catalog. Each group starts on the first three, and holds its own ID.
+/// Hosts with a catalog. Each group starts on the first three, and stores its own group ID as a value.
 fn start(count: u64, configure: impl Fn(&mut Setup) + Send + Sync + 'static) -> Hosts {
     let hosts = Hosts::start(count, configure);
     hosts.finalized();
@@ -419,7 +419,7 @@ fn a_host_that_refuses_new_replicas_keeps_its_voter_of_the_catalog_and_gets_none
     [3, refusing].into_iter().for_each(|id| hosts[id].refuse_new_replicas(true));
     hosts.add_host();
     hosts.connected();
-    // Time for the controller to act.
+    // Give the controller time to act.
     std::thread::sleep(Duration::from_secs(4));
     assert_eq!(voters(&hosts, catalog(&hosts)), Some(vec![1, 2, 3]));
     hosts[refusing].refuse_new_replicas(false);
@@ -727,7 +727,7 @@ fn balancing_leaves_the_catalogs_leader_where_it_is() {
     });
     let leader = || until("the controller", || hosts[1].cluster().controller_status(TIMEOUT).wait().ok()).host.0;
     let (mut ids, mut count) = ((100..).map(GroupId), 0);
-    // An election may move it too.
+    // Retry, because an election may also move the leader.
     wait_for("a leader that stays", || {
         let first = leader();
         count += 6;

@@ -23,7 +23,7 @@ fn proceed(_: BackupProgress) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
-/// Hosts with `G`, which has counted the key 70 once.
+/// Starts hosts with the group `G`, whose counter for key 70 is 1.
 fn start_with<M: TestMachine>(count: u64, has_catalog: bool, on: &[u64]) -> Hosts {
     let config = |group: GroupId| GroupConfig { check_quorum: false, ..group_config(group.0, 0) };
     let hosts = Hosts::in_memory(count, move |s| s.factory_with::<M>("m", |new| new.config(config).adopts(|_| true)));

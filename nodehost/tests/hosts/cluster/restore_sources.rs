@@ -26,7 +26,7 @@ pub(super) fn founded<M: TestMachine>(count: u64) -> Hosts {
     hosts
 }
 
-/// What a program without a factory does at every start.
+/// Bootstraps the group's replicas, as an application without a factory does at every start.
 pub(super) fn start_by_hand<M: TestMachine>(hosts: &Hosts, group: GroupId, on: &[u64]) {
     for &id in on {
         let start = bootstrap(on.iter().copied());
@@ -57,7 +57,7 @@ fn resume<M: TestMachine>(hosts: &Hosts) {
     }
 }
 
-/// Exports of `G`, which holds 5, and of `OTHER`, which holds 7. No factory has managed them.
+/// Exports of `G`, which has the value 5, and of `OTHER`, which has the value 7. No factory has managed them.
 fn exports<M: TestMachine>() -> TempDir {
     let (hosts, dir) = (founded::<M>(3), temp_dir());
     for (group, value) in [(G, 5), (OTHER, 7)] {
@@ -85,7 +85,8 @@ fn exports_found_a_cluster_whose_application_starts_the_groups<M: TestMachine<Qu
     assert!(matches!(found_from(&hosts, dir.path(), options()), Err(Refusal::AlreadyRestored)));
     let empty = hosts[1].start_replica(bootstrap([1, 2, 3]), group_config(G.0, 1), || hosts.machine::<M>(1, G));
     assert!(matches!(empty, Err(StartError::Removed { group: G, .. })), "{empty:?}");
-    // A host that has missed the restore has only the catalog to refuse it.
+    // A host that has missed the restore has no local record of the group, so only the catalog can refuse its
+    // bootstrap.
     let new = hosts.add_host();
     hosts.connected();
     let empty = hosts[new].start_replica(bootstrap([new]), group_config(G.0, new), || hosts.machine::<M>(new, G));

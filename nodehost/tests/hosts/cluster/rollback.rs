@@ -23,7 +23,7 @@ fn kept(report: &OnlineRestoreReport) -> &KeptState {
     report.replaced[0].kept.as_ref().unwrap()
 }
 
-/// `G` holds 5 in the backup, and 12 now.
+/// Returns hosts and a backup. The value of `G` is 5 in the backup, and 12 on the hosts.
 fn diverged<M: TestMachine>(count: u64, on: &[u64]) -> (Hosts, TempDir) {
     let hosts = founded::<M>(count);
     hosts.create(G, "m", on).unwrap();

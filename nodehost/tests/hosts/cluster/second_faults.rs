@@ -99,7 +99,7 @@ fn bootstrap_on(hosts: &Hosts, id: u64) {
     hosts[id].start_replica(bootstrap(1..=3), group_config(GROUP.0, id), || machine).unwrap();
 }
 
-/// Four hosts. The group was started by hand on the first three, so its membership names no stores.
+/// Four hosts. The group was started by hand on the first three, so its membership records no store IDs.
 fn start_adopted() -> Hosts {
     let hosts = start(4, adopting);
     (1..=3).for_each(|id| bootstrap_on(&hosts, id));
@@ -221,7 +221,8 @@ fn a_dead_voter_is_replaced_while_the_host_of_another_keeps_crashing() {
         if restarts == 4 {
             repair(&hosts);
         }
-        // The pauses grow, so that a move fits into one on any machine.
+        // The pauses between restarts grow, so that even on a slow machine a replica move eventually completes within
+        // one pause.
         sleep(Duration::from_millis(1000 + 200 * restarts));
         let members = hosts[1].cluster().locate_group(GROUP, TIMEOUT).wait().map(|at| at.membership.hosts);
         members.is_ok_and(|members| members.values().all(|member| member.host != HostId(4)))
@@ -608,7 +609,7 @@ fn a_host_with_a_stopped_twin_is_not_retired_without_a_catalog() {
     let hosts = Hosts::start(4, plain);
     hosts.finalized();
     hosts.create(GROUP, "list", &[1, 2, 3]).unwrap();
-    // The twin must not be taken for the group with the newest members.
+    // The second group with the same ID must not be mistaken for the group with the newest members.
     until("a change", || hosts[1].cluster().remove_replica(GROUP, ReplicaId(3), None, TIMEOUT).wait().ok());
     let machine = hosts.machine::<List>(4, GROUP);
     hosts[4].start_replica(bootstrap([4]), group_config(GROUP.0, 4), || machine).unwrap();

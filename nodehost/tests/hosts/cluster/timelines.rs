@@ -1,4 +1,4 @@
-//! A timeline that an earlier release's offline restore has started admits no host with a different history.
+//! A timeline that an earlier release's offline restore has started admits no host from another timeline.
 
 use longboat::TimelineState::{Replaced, Serving};
 use longboat::view::{Finding, FindingKind};
@@ -10,14 +10,14 @@ use testkit::*;
 
 const G: GroupId = GroupId(1);
 const OTHER: GroupId = GroupId(2);
-/// For requests that must not succeed.
+/// The timeout of requests that must not succeed.
 const BRIEFLY: Duration = Duration::from_millis(500);
 
 fn setup(s: &mut Setup) {
     s.factory::<Sum>("sum");
 }
 
-/// Gives the hosts a catalog and `G`, which holds 1.
+/// Gives the hosts a catalog and `G`, whose sum is 1.
 fn prepare(hosts: Hosts, on: &[u64]) -> Hosts {
     hosts.connected();
     hosts.finalized();

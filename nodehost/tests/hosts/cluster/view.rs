@@ -187,7 +187,7 @@ pub(super) fn readiness(host: &NodeHost) -> String {
 #[test]
 fn a_host_that_is_one_of_its_seeds_is_unhealthy_until_it_has_met_another() {
     let (dirs, mute) = ([temp_dir(), temp_dir()], std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    // An address of its own keeps other tests from taking the port in between.
+    // No other test uses this loopback address, so the port stays free until the host binds it.
     let own = std::net::TcpListener::bind("127.0.55.1:0").unwrap().local_addr().unwrap();
     let open = |seeds: &[std::net::SocketAddr]| {
         let mut options = HostOptions::default();
@@ -270,7 +270,7 @@ fn the_refusals_of_a_retired_host_are_logged_once_per_interval() {
     wait_for("repeated refusals", || first.info().transport.closed_bad >= 6);
     let refusal = format!("host {id} is refused");
     let logged = crate::tls::LOG.lock().iter().filter(|line| line.contains(&refusal)).count() as u64;
-    // Each side logs one.
+    // Each of the two hosts logs at most one such line per 30 seconds.
     assert!((1..=2 * (1 + start.elapsed().as_secs() / 30)).contains(&logged), "{logged}");
 }
 

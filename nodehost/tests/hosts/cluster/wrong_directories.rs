@@ -1,4 +1,5 @@
-//! What hosts do on wrong directories, or in another cluster, deletes no real group.
+//! Nothing that hosts do while they run on wrong data directories, or in another cluster, causes a real group to be
+//! deleted.
 
 use super::second_faults::{GROUP, adopting, broken, finding, plain, start};
 use longboat::planner::PlanOptions;
@@ -33,8 +34,8 @@ fn begin_on(hosts: &Hosts, id: u64) {
     hosts[id].start_replica(bootstrap(4..=6), group_config(GROUP.0, id), || machine).unwrap();
 }
 
-/// Three hosts have written 42, and then begun the group anew on the directories in `wrong`. The first of them is
-/// closed. Returns its replica.
+/// Three hosts have written 42, and then bootstrapped or created the group again on the directories in `wrong`. The
+/// first of them is closed. Returns its replica.
 fn begin_anew(wrong: &Path, is_bootstrapped: bool) -> (Hosts, ReplicaId) {
     let mut hosts = Hosts::in_memory(0, adopting);
     (4..=6).for_each(|id| hosts.open(id));

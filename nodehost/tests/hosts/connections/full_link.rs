@@ -131,7 +131,8 @@ fn large_outputs_arrive_after_many_small_ones() {
 #[test]
 fn a_read_waits_for_a_reply_that_takes_longer_than_its_attempt() {
     let counts = || answers([0, 4], Duration::from_secs(3), |client, bytes| client.read(GroupId(1), &bytes, TIMEOUT));
-    // A host that is paused for a second before its lookups makes them twice.
+    // A host that is paused for a second before its lookups runs each lookup twice, so retry until a run has no such
+    // pause.
     wait_for("a run without repeats", || counts() == [4; 2]);
 }
 

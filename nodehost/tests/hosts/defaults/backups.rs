@@ -1,4 +1,4 @@
-//! A backup holds what its command promises, and a restore brings back only what was lost.
+//! A backup contains the data that its command promises, and a restore brings back only what was lost.
 
 use longboat::*;
 use std::ops::ControlFlow;
@@ -7,7 +7,7 @@ use testkit::*;
 
 const GROUPS: [GroupId; 3] = [GroupId(1), GroupId(2), GroupId(3)];
 
-/// One host whose groups each hold 1.
+/// One host whose groups each have the value 1.
 fn start() -> Hosts {
     let hosts = Hosts::start(1, |setup| {
         setup.config.snapshot_saves_max = 1;

@@ -1,4 +1,4 @@
-//! Logs are bounded without a setting, and never at the cost of a state.
+//! Default settings limit the size of each log, and that compaction never loses a state machine's state.
 
 use super::Unfinished;
 use longboat::*;
@@ -113,7 +113,7 @@ fn write_large_commands(state_bytes: usize) -> (u64, u64) {
     read(&group);
     for _ in 0..100 {
         group.propose(vec![0; 1 << 20], TIMEOUT).unwrap().wait().unwrap();
-        // The next command must not overtake the record of a save.
+        // Wait until any saved snapshot has been recorded, before the next command is proposed.
         read(&group);
         wait_for("the record", || group.info().snapshots_saved == machine.saves.load(Ordering::Relaxed));
     }

@@ -1,4 +1,5 @@
-//! A snapshot that the application has not asked for never loses the state to a stub for `save` or `recover`.
+//! A snapshot that the application has not asked for never causes a loss of state, even if the state machine's `save`
+//! or `recover` is only a stub.
 
 use super::Unfinished;
 use longboat::*;
@@ -8,7 +9,8 @@ use testkit::*;
 
 const GROUP: GroupId = GroupId(1);
 
-/// Holds its last command. With `SAVES` it saves any value but 0, and with `RECOVERS` it loads that value.
+/// A state machine whose state is its last command. With `SAVES` it saves any value but 0, and with `RECOVERS` it loads
+/// that value.
 #[derive(Default)]
 struct Register<const SAVES: bool, const RECOVERS: bool>(u64);
 

@@ -18,7 +18,7 @@ fn a_duplicate_id_does_not_fence_its_owner_while_that_is_down(mut hosts: Deploym
     let known = hosts.expect(1, 2, |host| host.conflict.is_some());
     assert_eq!((known.store, known.address), (Some(owner), Some(address.into())));
     assert_eq!(known.conflict.unwrap().store, hosts[12].info().store);
-    // A host that never met the owner learns its record from the others.
+    // A host that has never connected to the ID's real owner learns the owner's gossip record from the others.
     hosts.join(4, 3);
     assert_eq!(hosts.expect(4, 2, |_| true).store, Some(owner));
     hosts.expect_refusals(12);
@@ -88,7 +88,7 @@ fn a_retired_host_stays_out_when_it_returns(mut hosts: Deployment) {
     assert!(matches!(hosts[1].retire_host(HostId(1)), Err(DiscoveryError::InUse(_))));
     assert!(matches!(hosts[1].retire_host(HostId(2)), Err(DiscoveryError::InUse(_))));
     assert!(matches!(hosts[1].retire_host(HostId(9)), Err(DiscoveryError::UnknownHost(_))));
-    // Host 3 misses the retirement, and still gossips the record.
+    // Host 3 misses the retirement, and still gossips the retired host's record.
     hosts.close(3);
     hosts.close(4);
     (0..2).for_each(|_| hosts[1].retire_host(HostId(4)).unwrap());

@@ -39,7 +39,7 @@ fn a_deletion_that_finds_only_a_stale_replica_is_incomplete_and_ends_when_the_pa
     assert_eq!(hosts.holders(GROUP), [3, 4]);
     append::<List>(&hosts, 3, GROUP, 8);
 
-    // The records alone must finish it: no member sends anything to hosts 1 and 2.
+    // The stored deletion records alone must complete the deletion: no member sends anything to hosts 1 and 2.
     for id in [1, 2] {
         hosts.abort(id);
         hosts.open(id);
@@ -110,7 +110,8 @@ fn a_group_on_unreachable_hosts_is_neither_unknown_nor_created_again() {
     assert!(hosts.holders(GROUP).is_empty());
     host.cluster().create_group(new(2).unreachable_hosts_max(2), TIMEOUT).wait().unwrap();
 
-    // One host cannot hide a group of two.
+    // One unreachable host does not block the creation, because an existing group with two members would show on
+    // another host.
     hosts.open(3);
     hosts[1].cluster().create_group(new(3), TIMEOUT).wait().unwrap();
     let strict = hosts[1].cluster().create_group(new(4).unreachable_hosts_max(0), TIMEOUT).wait();

@@ -111,7 +111,7 @@ fn invalid_factories_and_a_corrupt_catalog_are_refused_at_open() {
 
     let path = hosts.dir(1).join("placement");
     let mut bytes = std::fs::read(&path).unwrap();
-    // In the first record, since the last record may be torn.
+    // Corrupt the first record, since damage to the last record could pass for a torn write.
     bytes[12] ^= 1;
     std::fs::write(&path, bytes).unwrap();
     let error = NodeHost::builder(hosts.config(1)).factory(list("list")).open().unwrap_err().to_string();

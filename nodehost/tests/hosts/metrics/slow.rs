@@ -88,7 +88,7 @@ fn the_wait_for_a_leader_counts_as_queued() {
         let write = start(0, group).propose(1, TIMEOUT).unwrap();
         std::thread::sleep(DELAY + Duration::from_millis(100));
         start(1, group);
-        // A second election may lose it.
+        // Ignore the result, because a second election may drop the write.
         drop(write.wait());
     });
 }
@@ -110,7 +110,8 @@ fn a_group_that_is_only_read_is_among_the_hottest() {
 #[test]
 fn a_warning_that_repeats_is_summarized() {
     let (id, dir, probe, start) = (unique_id(), temp_dir(), Probe::default(), Instant::now());
-    // Each thread counts its own repeats, and on a busy machine a compact thread may be replaced.
+    // Use separate threads: each thread counts its own repeated warnings, and on a busy machine a spare thread may
+    // replace the single thread of the compact layout.
     let config = NodeHostConfig { threads: Threads::Separate, ..host_config(&dir, id.0) };
     let host = NodeHost::open(config).unwrap();
     let group = start_alone(&host, 1, Sum::probed(&probe));

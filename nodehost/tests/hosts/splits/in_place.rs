@@ -301,7 +301,7 @@ fn a_parent_that_moves_away_in_mid_split_leaves_no_storage_of_its_child() {
 #[test]
 fn removing_a_parents_data_after_a_restart_deletes_the_storage_of_its_unstarted_child() {
     let (mut hosts, stores) = with_an_unfinished_split(Fault::Fails);
-    // Unless it was invited, the child has no replica there.
+    // Cut host 3 off, so that the child group cannot invite it and thereby create a replica there.
     hosts.partition(&[3]);
     hosts.restart(3);
     stores[3].wait_until_disturbed(PARENT, Call::Sync, 2);

@@ -84,7 +84,8 @@ impl Scene {
         self.others.iter().for_each(|id| self.stores[*id as usize].occupy(keys.clone()));
     }
 
-    /// Cuts the holder off until the others have led, and then makes their snapshots obsolete.
+    /// Partitions the only replica with the state until the other replicas have led, and then makes their snapshots
+    /// obsolete.
     fn let_others_lead(&self) {
         self.hosts.partition(&[self.holder]);
         sleep(8 * ELECTION);

@@ -36,7 +36,7 @@ pub(super) struct Row {
 struct Contents {
     rows: BTreeMap<GroupId, Row>,
     faults: Vec<(GroupId, Call, Fault)>,
-    /// The calls that have met a fault, and the deferred claims as `Recover`.
+    /// The calls that have hit an injected fault. A deferred claim of keys is recorded as `Call::Recover`.
     disturbed: Vec<(GroupId, Call)>,
 }
 

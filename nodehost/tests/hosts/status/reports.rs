@@ -29,7 +29,8 @@ fn leader_reports_each_follower_and_followers_report_none() {
 #[test]
 fn status_wakes_no_quiesced_group_and_host_heartbeats_count_as_contact() {
     let nodes = three_hosts();
-    // An overloaded machine may suspect a host, which wakes the group. A waking request would do so in every attempt.
+    // An overloaded machine may suspect a host, which wakes the group. So retry: if the status request itself woke the
+    // group, every attempt would fail.
     until("two seconds of quiescence", || {
         let since = Instant::now();
         while since.elapsed() < Duration::from_secs(2) {

@@ -48,7 +48,7 @@ fn certificates_from_openssl_work_with_rsa_ec_and_an_intermediate_ca() {
             issue(dir, &format!("host-{host}"), key, "intermediate", &extensions);
             let options = TlsOptions::in_dir(dir, host);
             assert!(options.check(host, 0).unwrap_err().to_string().contains("intermediate certificates"));
-            // Joined from files that were saved on Windows.
+            // Build the chain from files as Windows saves them, with a byte order mark and CRLF line endings.
             let read = |path| format!("\u{feff}{}", fs::read_to_string(path).unwrap().replace('\n', "\r\n"));
             let chain = read(options.certificate_file.clone()) + &read(dir.join("intermediate.pem"));
             fs::write(&options.certificate_file, chain).unwrap();

@@ -44,7 +44,8 @@ fn impatient(socket: TcpStream) -> io::Result<TcpStream> {
     socket.set_read_timeout(Some(Duration::from_millis(5))).map(|()| socket)
 }
 
-/// An address at which plaintext reaches `host` as TLS from `identity`.
+/// Returns the address of a tunnel that accepts plaintext, and forwards it to `host` over TLS with the certificate of
+/// `identity`.
 fn encrypting(host: &NodeHost, ca: &Authority, identity: Option<&Identity>) -> SocketAddr {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()).unwrap();
@@ -64,7 +65,8 @@ fn encrypting(host: &NodeHost, ca: &Authority, identity: Option<&Identity>) -> S
     })
 }
 
-/// An address at which `identity` answers TLS for the plaintext `host`.
+/// Returns the address of a tunnel that accepts TLS with the certificate of `identity`, and forwards plaintext to
+/// `host`.
 fn decrypting(host: &NodeHost, identity: &Identity) -> SocketAddr {
     let (chain, key) = decode(identity);
     let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();

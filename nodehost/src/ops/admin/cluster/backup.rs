@@ -69,7 +69,7 @@ fn describe(at: BackupProgress, location: BackupLocation) -> Progress {
         }
         ms => format!("stalled: the backup directory has not responded for {} s", ms / 1000),
     };
-    // A client shows no line without a total.
+    // Report a total of at least 1, because the client does not display a progress line whose total is 0.
     Progress::new(phase, at.groups_done as _, at.groups_total.max(1) as _).note(note)
 }
 

@@ -6,7 +6,7 @@ use crate::{HostId, InitOptions, InitReport, NodeHost, StrayReport};
 use serde::Deserialize;
 use std::time::Duration;
 
-/// How long the hosts have to compare, and delete, their replicas.
+/// How long the hosts may take to compare their replicas with the catalog, and to delete the stray ones.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Deserialize)]

@@ -1,4 +1,5 @@
-//! The request that deletes a group. A range must be named with its version, since its keys can change at any time.
+//! The request that deletes a group. To delete a range, the request must include the range's version, since the range's
+//! key span can change at any time.
 
 use super::super::request::Within;
 use super::{Failure, Reply, describe_range};
@@ -8,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::time::Instant;
 
-/// The version that deletes a range whatever keys it has.
+/// The value of `if_version` that deletes a range regardless of its current key span.
 const ANY_VERSION: &str = "any";
 
 #[derive(Deserialize)]
@@ -24,7 +25,7 @@ pub(super) fn delete_group(host: &NodeHost, args: DeleteGroup, reply: &mut Reply
     let deadline = crate::after(timeout);
     if args.if_version.is_none() {
         let found = cluster.find_range(group, timeout);
-        // As `delete_group` would report it.
+        // Convert an error of the search to the failure that `Cluster::delete_group` would report.
         match reply.wait(async { found.await.map_err(|error| Failure::of(&PlacementError::from(error))) })? {
             FoundRange::None => {}
             FoundRange::Seen(range) => return Err(needs_version(&range)),
@@ -39,7 +40,7 @@ pub(super) fn delete_group(host: &NodeHost, args: DeleteGroup, reply: &mut Reply
     deletion.map(|()| json!({ "group": group }))
 }
 
-/// Names a failure after its placement error, if it has one.
+/// Awaits the deletion. If it fails with a `PlacementError`, that error's variant becomes the failure's `kind`.
 async fn named(deletion: impl Future<Output = Result<(), impl Into<ClusterError>>>) -> Result<(), Failure> {
     deletion.await.map_err(|error| match error.into() {
         ClusterError::Placement(error) => Failure::of(&error),

@@ -16,7 +16,7 @@ impl Failure {
         Self::new("invalid_request", format_args!("invalid request: {why}"))
     }
 
-    /// Names the failure after the variant of an error enum.
+    /// Creates a failure whose `kind` is the name of the error's enum variant, in snake case.
     pub(super) fn of(error: &(impl Serialize + Display)) -> Self {
         let (variant, details) = match serde_json::to_value(error) {
             Ok(Value::String(variant)) => Some((variant, Value::Null)),

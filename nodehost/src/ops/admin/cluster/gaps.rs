@@ -1,4 +1,5 @@
-//! The request that gives up the rows of lost ranges. The host's range store does the work.
+//! The `fill_gaps` request, which accepts that the rows of lost ranges are gone, and fills the resulting gaps in the
+//! key space. The host's range store does the work.
 
 use super::super::request::Timeout;
 use super::{Failure, Reply};

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The time between two progress lines. A failed write is how a host notices that its client has left.
+/// The time between two progress lines. A failed write is how a host notices that its client has disconnected.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// A progress line, which `longboat` draws as a bar.
@@ -31,7 +31,7 @@ impl Progress {
 }
 
 impl Reply {
-    /// Blocks until `operation` resolves. Drops the operation and fails if the client leaves or the host closes.
+    /// Blocks until `operation` resolves. Drops the operation and fails if the client disconnects or the host closes.
     pub(super) fn wait<T, E>(&mut self, operation: impl Future<Output = Result<T, E>>) -> Result<T, Failure>
     where
         Failure: From<E>,

@@ -29,7 +29,7 @@ pub(super) fn ranges(host: &NodeHost, args: Selection, reply: &mut Reply) -> Res
     Ok(json!({ "faults": faults, "unreachable": unreachable, "stopped": stopped }))
 }
 
-/// Keys are ASCII with escapes, such as `\x00`.
+/// Describes a range as JSON. Keys are shown as ASCII, with other bytes escaped, such as `\x00`.
 pub(in super::super) fn describe_range(group: GroupId, range: &RangeDescriptor) -> Value {
     let text = |key: &Vec<u8>| key.escape_ascii().to_string();
     json!({

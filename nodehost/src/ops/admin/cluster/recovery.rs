@@ -17,7 +17,7 @@ pub(super) struct Recover {
     timeout_ms: ExportTimeout,
 }
 
-/// Sends the groups as rows, and returns the rest of the report.
+/// Runs the recovery. Streams the report's list of groups to the client in pages, and returns the rest of the report.
 pub(super) fn recover(host: &NodeHost, args: Recover, reply: &mut Reply) -> Result<RecoveryReport, Failure> {
     let options = RecoverOptions::new(args.lost)
         .dry_run(args.dry_run)

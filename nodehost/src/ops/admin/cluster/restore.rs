@@ -43,7 +43,7 @@ impl Restore {
     }
 }
 
-/// Sends the groups as rows, and returns the rest of the report.
+/// Streams the report's list of groups to the client in pages, and returns the rest of the report.
 pub(super) fn restore(host: &NodeHost, args: Restore, reply: &mut Reply) -> Result<OnlineRestoreReport, Failure> {
     let (dir, options) = args.parts()?;
     let latest = Arc::new(Mutex::new(None));
@@ -57,7 +57,7 @@ pub(super) fn restore(host: &NodeHost, args: Restore, reply: &mut Reply) -> Resu
     Ok(report)
 }
 
-/// Sends the groups as rows, and returns the rest of the report.
+/// Streams the report's list of groups to the client in pages, and returns the rest of the report.
 pub(super) fn init_from(host: &NodeHost, args: Restore, reply: &mut Reply) -> Result<InitFromBackupReport, Failure> {
     let (dir, options) = args.parts()?;
     let latest = Arc::new(Mutex::new(None));

@@ -15,7 +15,7 @@ pub(super) struct Verify {
     timeout_ms: Timeout,
 }
 
-/// Sends the unverified groups as rows, and returns the rest of the report.
+/// Streams the list of unverified groups to the client in pages, and returns the rest of the report.
 pub(super) fn verify(host: &NodeHost, args: Verify, reply: &mut Reply) -> Result<VerifyReport, Failure> {
     let options = VerifyOptions::default().timeout(args.timeout_ms.millis());
     let options = args.groups.into_iter().fold(options, VerifyOptions::groups);

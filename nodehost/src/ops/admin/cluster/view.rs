@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-/// How long after its timeout a view still waits for a stalled poller.
+/// How long after a request's timeout the host still waits for its poller thread, before it reports that the poller has
+/// stalled.
 const STALL_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
@@ -87,7 +88,7 @@ pub(super) fn groups(host: &NodeHost, args: Selection, reply: &mut Reply) -> Res
     Ok(json!({ "coverage": listed.coverage, "remaining": listed.remaining, "next": listed.next }))
 }
 
-/// Sends one row per host: its files, or why it has sent none.
+/// Sends one row per host: that host's files for the debug bundle, or the error that kept it from sending them.
 pub(super) fn debug_bundle(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Value, Failure> {
     let (cluster, done) = (host.cluster(), AtomicU64::new(0));
     let (node, timeout) = (cluster.node(), timeout(args.timeout_ms));

@@ -1,4 +1,5 @@
-//! The requests that list and remove the range store's watches. A watch is a cursor of one name in each of its ranges.
+//! The requests that list and remove the range store's watches. A watch consists of one cursor in each range that it
+//! spans, all with the same name.
 
 use super::super::request::Timeout;
 use super::{Failure, Reply};
@@ -25,7 +26,7 @@ pub(super) struct Selection {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Removal {
-    /// Each is a watch's ID or its name.
+    /// The watches to remove, each given by its ID or its name.
     watches: Vec<String>,
     space: Option<String>,
     timeout_ms: Timeout,
@@ -69,7 +70,8 @@ pub(super) fn unwatch(host: &NodeHost, args: Removal, reply: &mut Reply) -> Resu
     Ok(last.omissions())
 }
 
-/// Deletes cursors until a listing shows none. Returns that listing.
+/// Deletes the cursors of the chosen watches, until a new listing of the watches shows none of them. Returns that
+/// listing.
 async fn remove(
     host: &NodeHost,
     chosen: &BTreeMap<WatchId, Watch>,
@@ -84,7 +86,8 @@ async fn remove(
             // being created.
             for group in &watch.groups {
                 match async { host.cursor(*group, cursor)?.delete(timeout).await }.await {
-                    // The range may have merged.
+                    // The cursor or its group may be gone already, because the range may have merged into another
+                    // range.
                     Ok(()) | Err(StreamError::UnknownCursor { .. } | StreamError::UnknownGroup(_)) => {}
                     Err(error) => return Err(unfinished(format!("cannot remove the watch {cursor}: {error}"))),
                 }
@@ -97,7 +100,7 @@ async fn remove(
         if chosen.iter().all(is_gone) {
             return Ok(listing);
         }
-        // If the host closes, the next call fails.
+        // Ignore an error: if the host is closing, the next pass fails anyway.
         let _ = host.cluster().node().host().calls.sleep(PASS_INTERVAL).await;
     }
     Err(unfinished("a consumer creates a watch again, or `longboat cluster ranges` shows a gap in its keys".to_owned()))
@@ -153,7 +156,8 @@ impl Listing {
         Err(Failure::new(kind, format_args!("{problem}; nothing was removed; see `longboat cluster watches`")))
     }
 
-    /// Whether a range has answered for each key of the watch. The child of a split is listed only once it has started.
+    /// Whether the ranges that have answered together span all keys of the watch. The child of a split is listed only
+    /// once it has started.
     fn covers(&self, space: &str, watch: &Watch) -> bool {
         let mut next = &watch.start;
         for range in self.answered.iter().filter(|range| range.space == space) {
@@ -167,7 +171,7 @@ impl Listing {
     }
 }
 
-/// Keys are ASCII with escapes, as in the list of ranges.
+/// Describes a watch as JSON. Keys are shown as ASCII with other bytes escaped, as in the list of ranges.
 fn row(((space, cursor), watch): (&WatchId, &Watch)) -> Value {
     let text = |key: &Vec<u8>| key.escape_ascii().to_string();
     json!({

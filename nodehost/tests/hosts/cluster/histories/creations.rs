@@ -1,9 +1,11 @@
-//! A group serves before the catalog records the end of its creation. If it is lost by then, it must not begin again.
+//! A group serves before the catalog records the end of its creation. If it is lost by then, it must not be created
+//! again with an empty state.
 
 use super::*;
 use longboat::RecoveryOutcome::Gone;
 
-/// `G` has taken a write on hosts 4 and 5. Its member on host 6 cannot start.
+/// Leaves the creation of `G` unfinished: the group has committed a write on hosts 4 and 5. Its member on host 6 cannot
+/// start.
 fn start_unfinished() -> Hosts {
     let mut hosts = start_beside_catalog(6);
     hosts.close(6);

@@ -1,4 +1,4 @@
-//! Groups whose ancestors their cluster has forgotten.
+//! Groups that split off ancestor groups of which the cluster no longer has any record.
 
 use super::*;
 

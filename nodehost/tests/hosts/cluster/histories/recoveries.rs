@@ -1,4 +1,4 @@
-//! Recoveries beside restores, rollbacks and earlier recoveries.
+//! Recoveries combined with restores, rollbacks and earlier recoveries.
 
 use super::*;
 
@@ -86,7 +86,7 @@ fn a_new_host_does_not_take_a_host_with_a_reused_id_for_lost() {
     let _ = recover(&hosts, 1, &[3]);
     hosts.add_host();
     wait_for("the notice", || hosts[4].cluster().node().host().is_banned(HostId(3)));
-    // Host 4 does not meet the new store.
+    // Cut the link between hosts 3 and 4, so that host 4 never learns host 3's new store ID.
     hosts.network().intercept(|from, to, _| (from.min(to), from.max(to)) == (3, 4));
     hosts.wipe(3);
     hosts.open(3);
@@ -211,7 +211,7 @@ fn a_gone_child_does_not_return_beside_a_recovered_parent_that_has_its_keys() {
     reopen_on(&mut hosts, 4, &wrong[0]);
     hosts.open_with(5, |s| s.config.data_dir = wrong[1].path().into());
     hosts.connected();
-    // Not earlier, because the controller would shrink both groups while they have a quorum.
+    // Set the policy only now, because the controller would shrink both groups while they have a quorum.
     hosts[1].cluster().set_policy(PolicyChange::default().replicas(Some(1)), TIMEOUT).wait().unwrap();
     for _ in 0..2 {
         assert_eq!(outcome(&recover(&hosts, 1, &[]), CHILD), Some(RecoveryOutcome::Gone));

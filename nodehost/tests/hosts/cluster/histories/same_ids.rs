@@ -119,7 +119,7 @@ fn a_child_from_another_timeline_is_refused_while_a_group_with_the_id_of_its_sib
 #[test]
 fn a_twin_without_a_quorum_is_not_recovered_in_place_of_a_gone_group() {
     let mut hosts = start_on(6, &[5]);
-    // Host 4 would fence a member whose earlier store it has met.
+    // Host 4 would fence a member on a host that it has known with another store ID.
     hosts.wipe(6);
     for id in [4, 6] {
         let members = ReplicaStart::bootstrap([4, 6].map(|id| (ReplicaId(id), HostId(id))));
