@@ -9,14 +9,15 @@
 //! 4. Flush.
 //! 5. Free the files that were not archived.
 //!
-//! A crash before the flush leaves the old checkpoint and at most some unreferenced rows, which the next open sweeps.
-//! Entries that the index shows as compacted, truncated or overwritten are not written.
+//! A crash before the flush leaves the old checkpoint and at most some unreferenced rows, which are deleted when the
+//! store is next opened. Entries that the index shows as compacted, truncated or overwritten are not written.
 //!
 //! A job ends if the key-value store runs out of space. If that happens before step 3, the pass is undone. If it
 //! happens after step 3, the next job begins with step 4.
 //!
-//! Checkpoints normally start when the journal is at half of its limit. When space is low or requested, every sealed
-//! segment is checkpointed *early*, and the freed files are deleted instead of kept for reuse.
+//! Checkpoints normally start when the journal is at half of its limit. When disk space is low, or the application asks
+//! to free space, every sealed segment is checkpointed *early*, and the freed files are deleted instead of kept for
+//! reuse.
 //!
 //! For an archived segment only the footer is read. Less than a quarter of each unarchived segment is read and
 //! rewritten. Checkpoints therefore take a small share of disk time under any load. Every step but the flush is
@@ -51,17 +52,19 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Bytes at which a row is closed: large enough to be cheap to store, small enough to read for one follower.
+/// The size in bytes at which a log row takes no more entries. Rows of this size are large enough to be cheap to store,
+/// and small enough to read for one follower.
 pub(crate) const ROW_BYTES: usize = 256 << 10;
 /// The number of groups that are read or changed each time the index's lock is taken.
 const GROUPS_AT_ONCE: usize = 256;
 /// The cost of a group row lookup in a step's budget: it takes as long as reading this many bytes.
 const GROUP_COST_BYTES: usize = 1 << 10;
-/// Polls for background work between garbage collections while no checkpoint is due. Groups compact one at a time, and
-/// each collection may end with a flush.
+/// The number of times that the host polls for background work between garbage collections while no checkpoint is due.
+/// Groups compact one at a time, and each collection may end with a flush.
 const POLLS_UNTIL_GC: u32 = 16;
-/// Groups that pin a segment are reported again after this many records or idle polls, in case the rewrite of their log
-/// tails was lost or failed. Polls count too, because a host with a full disk writes no records.
+/// Groups whose uncommitted entries keep a segment from being checkpointed are reported again after this many records
+/// or idle polls, in case the rewrite of those entries to a newer segment was lost or failed. Polls count too, because
+/// a host with a full disk writes no records.
 const RECORDS_UNTIL_RECHECK: u64 = 256;
 const POLLS_UNTIL_RECHECK: u32 = 50;
 /// A checkpoint step waits until this many file descriptors are free, because the key-value store fails permanently if
@@ -112,7 +115,7 @@ enum Phase {
     Due,
     /// Choose the segments.
     Plan(Plan),
-    /// Fold the next groups and write their log rows.
+    /// Apply the segments' changes to the stored state of the next groups, and write those groups' log rows.
     Merge,
     /// Commit the checkpoint, flush and free the files.
     Finish,
@@ -126,7 +129,7 @@ pub(crate) struct CheckpointJob {
     segments: Vec<Source>,
     /// The groups with a frame in the segments of this pass, in ascending order.
     groups: Vec<GroupId>,
-    /// An item for each merged group.
+    /// The log bounds of each group that has been merged so far, in the order of `groups`.
     merged: Vec<Merged>,
     /// The state rows of the merged groups. These rows are written in the same batch as the checkpoint.
     states: KvBatch,
@@ -162,7 +165,8 @@ impl Drop for CheckpointJob {
             !self.segments.is_empty() && self.shared.disk.exists(&self.shared.journal_dir).is_err(),
             "settling-interrupted-by-a-crash"
         );
-        // The next pass may split the same entries differently, and these rows would then be counted as live.
+        // Delete the log rows that this unfinished pass has written. The next pass may divide the same entries into
+        // different rows, and the leftover rows would then be mistaken for live rows.
         if !self.undo.is_empty()
             && !self.shared.is_closed()
             && let Err(e) = self.shared.kv.write(std::mem::take(&mut self.undo))
@@ -221,7 +225,7 @@ pub(crate) fn is_behind(shared: &Shared) -> bool {
     segments.len() > 1 && segments.iter().map(|s| s.file.capacity).sum::<u64>() > shared.journal_bytes_max / 2
 }
 
-/// Whether the oldest segment should be checkpointed, and is not known to be pinned.
+/// Whether the oldest segment should be checkpointed, and is not known to contain uncommitted entries.
 fn is_due(shared: &Shared, urgency: Urgency) -> bool {
     let early = urgency != Urgency::Normal && shared.index.read().segments.len() > 1;
     (early || is_behind(shared)) && !is_pinned(shared)
@@ -299,7 +303,8 @@ impl CheckpointJob {
         }
     }
 
-    /// Deletes the surplus files, and the ballast if necessary. Returns whether a flush fits.
+    /// Deletes the journal's surplus files and, if necessary, the ballast file that reserves disk space. Returns
+    /// whether there is enough space to flush the key-value store.
     fn make_room(&self) -> bool {
         self.shared.pool.trim();
         if !self.shared.fits(0) || self.shared.awaits_space.load(Ordering::Relaxed) {
@@ -308,13 +313,14 @@ impl CheckpointJob {
         self.shared.fits(0)
     }
 
-    /// Starts the merge, unless the oldest segment is pinned.
+    /// Starts merging the chosen segments into the key-value store. Ends the job if no segment was chosen, which
+    /// happens when the oldest segment has uncommitted entries.
     fn begin_merge(&mut self, segments: Vec<Source>) -> Result<JobState, Failed> {
         if segments.is_empty() {
             return Ok(JobState::Done);
         }
         self.groups = segments.iter().flat_map(Source::groups).collect();
-        // The stable sort merges runs that are already sorted.
+        // Each segment's groups are already sorted. The stable sort exploits that, and only merges those lists.
         self.groups.sort();
         self.groups.dedup();
         self.groups.shrink_to_fit();
@@ -326,7 +332,7 @@ impl CheckpointJob {
         Ok(JobState::Again)
     }
 
-    /// Merges groups until the budget is used.
+    /// Merges the next groups' changes into the key-value store, until about `budget` bytes of work are done.
     fn merge(&mut self, budget: usize) -> Result<JobState, Failed> {
         let rest = &self.groups[self.merged.len()..];
         let rows = self.shared.kv.group_rows(&rest[..rest.len().min((budget / GROUP_COST_BYTES).max(1))])?;
@@ -388,7 +394,8 @@ impl CheckpointJob {
         let mut written = |key| self.undo.delete(Table::Log, key);
         let mut row = LogRow::default();
         let mut spans = spans.iter().peekable();
-        // The segments and the spans both ascend, and no span is older than the journal's oldest segment.
+        // The segments and the group's spans are both sorted by segment, and no span is older than the journal's oldest
+        // segment.
         for source in &mut self.segments {
             let Some(span) = spans.next_if(|span| span.segment == source.segment.use_number) else { continue };
             let mut next = span.lo;
@@ -470,7 +477,8 @@ impl WrittenPass {
             let mut index = shared.index.write();
             index.checkpoint(some, through);
             for (id, &Merged { start, rows_to }) in some.iter().zip(merged) {
-                // A compaction during this pass did not know about the new rows, so queue them for collection here.
+                // If the group's log was compacted during this pass, that compaction did not know about the new rows.
+                // So queue them for garbage collection here.
                 let is_less = index.group(*id).is_none_or(|g| g.start > start || g.checkpointed < rows_to);
                 if is_less && !rows_to.is_zero() {
                     index.note_dead_rows(*id);
@@ -489,7 +497,8 @@ impl WrittenPass {
         };
         let (archived, gone): (Vec<_>, Vec<_>) = gone.into_iter().partition(|s| kept.contains(&s.use_number));
         shared.pool.note_archived(archived.iter().map(|s| s.file.capacity));
-        // Drop each segment first: a file cannot be reused while it is held.
+        // Drop each `Segment` before its file is recycled: a file cannot be reused while anything else has a reference
+        // to it.
         shared.pool.recycle(gone.into_iter().map(|s| Arc::clone(&s.file)).collect());
     }
 }

@@ -126,7 +126,8 @@ pub(crate) struct RowMetadata<'a> {
 }
 
 impl<'a> RowMetadata<'a> {
-    /// Like [`take_group_row`], but the state has neither bootstrap nor snapshot.
+    /// Like [`take_group_row`], but leaves the bootstrap and snapshot records encoded, so the returned state contains
+    /// neither.
     pub(crate) fn take(group: GroupId, row: &'a [u8]) -> Decoded<(Self, GroupState, Rows)> {
         let input = &mut &*row;
         let (version, flags) = take_row_header(input)?;
@@ -270,7 +271,7 @@ fn put_membership(out: &mut Vec<u8>, m: &Membership) {
     out.put_u32_le(m.promotions.len() as u32);
     for (learner, replaces) in &m.promotions {
         out.put_u64_le(learner.0);
-        // Zero means that no replica is replaced.
+        // A zero ID means that the promoted learner replaces no voter.
         out.put_u64_le(replaces.unwrap_or_default().0);
     }
     out.put_u8(u8::from(m.auto_leave));

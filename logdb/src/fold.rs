@@ -12,7 +12,8 @@ use longboat_raft::{GroupId, HardState, Index, LogPos, Membership, ReplicaId};
 pub(crate) struct Folded {
     pub(crate) state: GroupState,
     pub(crate) rows: Rows,
-    /// The log was replaced since the group row was read, so existing log rows are obsolete.
+    /// The group's log was discarded, for example by a snapshot or a removal, since the group row was read, so existing
+    /// log rows are obsolete.
     pub(crate) reset: bool,
 }
 
@@ -51,7 +52,7 @@ impl Folded {
     fn apply_record(&mut self, record: &Record) {
         let state = &mut self.state;
         if state.is_tombstone() && matches!(record, Record::Snapshot(_)) {
-            // Frames of a tombstoned group are ignored until a bootstrap.
+            // Once a group is removed or quarantined, its frames are ignored until a new bootstrap record.
             return;
         }
         match record {
@@ -81,10 +82,12 @@ impl Folded {
             Record::Quarantined { replica, record } => {
                 let mut former = std::mem::take(&mut state.bootstrap);
                 if *replica == REPLICA_NOT_KNOWN {
-                    // The bootstrap frame was corrupt at recovery. Discard what a footer's summary restored from it.
+                    // The bootstrap frame was corrupt at recovery. Discard any bootstrap data that was recovered from
+                    // the summary of that frame in a segment footer.
                     former = Bootstrap::default();
                 }
-                // Discard the state before the corruption: a partial log or a stale term is worse than none.
+                // Discard the state before the corruption: a partial log or a stale term is more dangerous than having
+                // no state.
                 *state = GroupState { group: state.group, quarantined: Some(*record), ..GroupState::default() };
                 state.bootstrap = Bootstrap { replica: *replica, membership: Membership::default(), ..former };
                 self.reset = true;
@@ -94,7 +97,7 @@ impl Folded {
 }
 
 /// Whether a removal arrives after the group was bootstrapped again as another replica. Applying the removal would
-/// erase the new replica's log and vote. So the writer, the index and the fold all ignore the removal's frame.
+/// erase the new replica's log and vote. So the writer, the index and `Folded::apply` all ignore the removal's frame.
 pub(crate) fn is_stale_removal(here: ReplicaId, removed: ReplicaId) -> bool {
     !here.is_zero() && here != removed
 }

@@ -1,7 +1,7 @@
 //! The journal fuzz target, also run by tests on the saved corpus.
 //!
 //! A small store is built once. Each input mutates its segments and optionally repairs the checksums, so that the code
-//! behind them is reached. The store is then opened, read, checkpointed and closed.
+//! after the checksum checks is reached. The store is then opened, read, checkpointed and closed.
 
 use crate::journal::format::{BLOCK, SegmentHeader, body_seed, crc, padded};
 use crate::journal::frame;
@@ -26,8 +26,8 @@ pub const BYTES_MAX: usize = 16 << 20;
 const DIR: &str = "/store";
 const BATCHES: u64 = 9;
 
-/// Each open needs a different seed, as real IDs are random. Otherwise corruption could hide a segment use, whose
-/// leftover bytes would then look like part of the file's next use.
+/// Each opening of the store needs a different seed, because real IDs are random. Otherwise, after corruption of a
+/// segment's header, the file's next use could get the same ID, and the leftover bytes would pass its checksums.
 fn config(seed: u64) -> SharedLogConfig {
     SharedLogConfig {
         segment_bytes: SEGMENT_BYTES_MIN,
@@ -113,7 +113,7 @@ fn put(bytes: &mut [u8], at: usize, sum: u32) {
     bytes[at..at + 4].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Repairs a segment's checksums, as far as its lengths can be followed.
+/// Repairs a segment's checksums, for the records that can be located through its length fields.
 fn make_sums(bytes: &mut [u8]) {
     put(bytes, 12, crc(0, &bytes[16..64]));
     let Ok(header) = SegmentHeader::decode(bytes) else { return };

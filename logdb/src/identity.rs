@@ -1,4 +1,5 @@
-//! The data directory's identity: the `store` file, and the IDs of stores, incarnations and segment uses.
+//! The data directory's identity: the `store` file, and the IDs of stores, incarnations and segment uses (each reuse of
+//! a segment file gets a new ID).
 //!
 //! The file is written last when a store is created, so its presence means that creation finished. Layout,
 //! little-endian: magic (8), version (4), checksum of the rest (4), host ID (8), store ID (16).
@@ -20,15 +21,16 @@ const LEVEL_MIN: u32 = 4;
 /// This build's feature level.
 const LEVEL: u32 = 5;
 const VERSION_MAX: u32 = VERSION + LEVEL;
-/// The lowest bits of a [`tag`].
+/// The constant in the lowest 64 bits of a [`tag`].
 const TAG_MAGIC: u64 = 0x4C42_0002_4C42_0001;
-/// The length of a [`tag`]. The other 40 bits of an ID are random.
+/// The length of a [`tag`], in bits. The other 40 bits of a store ID are random.
 const TAG_BITS: u32 = 88;
 pub(crate) const FILE: &str = "store";
 const FILE_NEXT: &str = "store.next";
 const BYTES: usize = 40;
 
-/// Names allowed in a directory without an identity: leftovers of an interrupted creation, and file system entries.
+/// Names allowed in a directory without an identity file: leftovers of an interrupted creation, and entries that the
+/// file system itself creates.
 pub(crate) const LEFTOVERS: [&str; 7] =
     [LOCK, FILE_NEXT, "journal", "kv", crate::space::BALLAST, crate::pairing::MARKER, LOST_AND_FOUND];
 /// The file that the real disk locks for its directory.
@@ -37,7 +39,7 @@ pub(crate) const LOCK: &str = "LOCK";
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// The feature level of the build that created a store. If this build does not know that level, the store counts as
-/// created at the lowest level. Its cluster then does not finalize automatically.
+/// created at the lowest level. Its cluster then does not finalize a higher feature level automatically.
 pub fn created_level(store: StoreId) -> u32 {
     (LEVEL_MIN..=LEVEL).find(|level| store.0 % (1 << TAG_BITS) == tag(*level)).unwrap_or(LEVEL_MIN)
 }

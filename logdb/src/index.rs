@@ -4,8 +4,8 @@
 //! the index has one item per frame. The index tracks only durable records, so readers never see entries that are
 //! merely submitted.
 //!
-//! A removed group keeps its slot until the active segment is sealed, because the footer must list the group. Then only
-//! the replica ID remains, until the host lets the store forget the group.
+//! A removed group keeps its slot in the index until the active segment is sealed, because the footer must list the
+//! group. Then only the replica ID remains, until the host lets the store forget the group.
 
 use crate::codec::Rows;
 use crate::fold::is_stale_removal;
@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Ends a chain of frames.
+/// The link value that marks the end of a group's linked list of frames.
 const NO_FRAME: u32 = u32::MAX;
 
 /// Entries of one group in one sealed segment, all of them live.
@@ -30,7 +30,7 @@ pub(crate) struct Span {
     pub(crate) segment: u64,
     pub(crate) lo: Index,
     pub(crate) hi: Index,
-    /// The group's items in the footer's list of frames.
+    /// The position and length of the group's part of the frame list in the segment's footer.
     pub(crate) at: u32,
     pub(crate) count: u32,
 }
@@ -40,7 +40,7 @@ pub(crate) struct Span {
 #[repr(C, align(64))]
 pub(crate) struct Group {
     pub(crate) id: GroupId,
-    /// The largest commit index that a frame carried.
+    /// The highest commit index in any of the group's journal frames.
     pub(crate) commit: Index,
     pub(crate) last: Index,
     /// The last segment in which the group had a frame, by use number. `newest` and `open` refer to that segment.
@@ -49,7 +49,8 @@ pub(crate) struct Group {
     /// become a span when the segment is sealed.
     open: Index,
     newest: u32,
-    /// Counts truncations and resets, so that readers can detect them.
+    /// Counts the truncations and resets of the group's log, so that a reader can detect one that happens during its
+    /// read.
     pub(crate) cuts: u32,
     /// Removed or quarantined: there is no replica here.
     pub(crate) removed: bool,
@@ -68,7 +69,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// The entries through the returned index need no journal segment.
+    /// The entries through the returned index are compacted or checkpointed, so they need no journal segment.
     pub(crate) fn covered(&self) -> Index {
         self.start.max(self.checkpointed)
     }
@@ -83,7 +84,8 @@ impl Group {
         self.commit < self.last && self.spans.iter().take_while(|s| s.segment <= segment).any(|s| s.hi > self.commit)
     }
 
-    /// The span of the group's retained entries in this segment. Spans are sorted both by segment and by entry index.
+    /// The index range of the group's retained entries in this segment. Spans are sorted both by segment and by entry
+    /// index.
     pub(crate) fn span(&self, segment: u64) -> Option<&Span> {
         let at = self.spans.partition_point(|s| s.segment < segment);
         self.spans.get(at).filter(|s| s.segment == segment)
@@ -102,19 +104,20 @@ pub(crate) struct Change {
     reset: Option<Box<Reset>>,
 }
 
-/// A plain append and its frame's location. Takes half a cache line from encoding until it is durable.
+/// An update that only appends entries or changes the hard state, with its frame's location. The value is kept from the
+/// frame's encoding until the frame is durable, and fits in half a cache line.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Append {
     pub(crate) slot: u32,
     pub(crate) offset: u32,
     pub(crate) length: u32,
-    /// The number of entries; a frame that has none moves the commit index only.
+    /// The number of entries. A frame without entries only advances the commit index.
     pub(crate) entries: u32,
     pub(crate) first: Index,
     pub(crate) commit: Index,
 }
 
-/// The effect of a metadata record that discards the log and restarts it after `fresh`.
+/// The effect of a metadata record that discards the group's log, and starts an empty log after the index `fresh`.
 #[derive(Debug)]
 struct Reset {
     fresh: Index,
@@ -161,7 +164,8 @@ impl From<&Frame> for Change {
     fn from(f: &Frame) -> Self {
         let (commit, cut_tail) = (f.hard_state.commit, f.cut_tail);
         let compact_to = f.compact_to.map(|p| p.index);
-        // The fold has checked that the runs are contiguous, unless the frame is ignored.
+        // `Folded::apply` has already checked that the runs are contiguous, unless the frame is one that replay
+        // ignores.
         let appended = f.appended().map(|(first, last)| (first, (last.0 - first.0 + 1) as u32));
         Self { commit, cut_tail, appended, compact_to, reset: Reset::of(f.record.as_deref()) }
     }
@@ -189,12 +193,13 @@ struct ActiveFrame {
 pub(crate) struct LogIndex {
     pub(crate) groups: Vec<Group>,
     by_id: AHashMap<GroupId, u32>,
-    /// The last replica of each removed group that has no slot.
+    /// The last replica ID of each removed group whose slot in `groups` has been released.
     tombstones: AHashMap<GroupId, ReplicaId>,
-    /// The removed groups that the host lets the store forget. Each maps to the last segment that may have a frame of
-    /// the group.
+    /// The removed groups whose tombstones the host has allowed the store to drop. Each maps to the last segment that
+    /// may have a frame of the group.
     forgotten: AHashMap<GroupId, u64>,
-    /// The highest [`Group::cuts`] of any released slot. New slots start here, so that a group's count never repeats.
+    /// The highest [`Group::cuts`] of any released slot. New slots start counting from this value, so that a group's
+    /// truncation count never repeats.
     released_cuts: u32,
     /// The journal's segments, oldest first. The last segment is being written.
     pub(crate) segments: VecDeque<Arc<Segment>>,
@@ -224,7 +229,8 @@ pub(crate) struct FooterBody {
 pub(crate) enum Location {
     /// In the key-value store, through this index.
     Kv(Index),
-    /// In these frames of a segment, through index `hi`. Each frame is valid up to the first entry of the next frame.
+    /// In these frames of a segment, through index `hi`. A frame's entries are valid only before the first index of the
+    /// next frame, which overwrites any later ones.
     Frames { segment: Arc<Segment>, frames: Vec<FrameAt>, hi: Index },
     /// In frames that this segment's footer lists.
     Footer { segment: Arc<Segment>, span: Span },
@@ -263,7 +269,7 @@ impl LogIndex {
         self.groups.len() + self.tombstones.len()
     }
 
-    /// The number of slots that removed groups hold.
+    /// The number of index slots that are still occupied by removed groups.
     pub(crate) fn removed_slots(&self) -> usize {
         self.groups.iter().filter(|g| g.removed).count()
     }
@@ -293,8 +299,8 @@ impl LogIndex {
         }
     }
 
-    /// Drops and returns, sorted, the forgotten groups that have no frame in `segment` or a later segment. No replay
-    /// needs the rows of these groups.
+    /// Drops and returns, sorted, the removed groups that the host has asked to forget, and that have no frame in
+    /// `segment` or a later segment. No replay needs the rows of these groups.
     pub(crate) fn take_forgotten(&mut self, segment: u64) -> Vec<GroupId> {
         let due = self.forgotten.iter().filter(|(id, last)| **last < segment && !self.by_id.contains_key(*id));
         let mut due = Vec::from_iter(due.map(|(id, _)| *id));
@@ -356,7 +362,8 @@ impl LogIndex {
     pub(crate) fn append(&mut self, frame: &Append) -> Result<(), String> {
         let g = self.touch(frame.slot);
         if g.removed {
-            // Only a bootstrap revives a group; a late snapshot does not.
+            // Ignore updates of a removed group, even a late snapshot. Only a bootstrap record makes the group exist
+            // again.
             return Ok(());
         }
         g.commit = g.commit.max(frame.commit);
@@ -435,7 +442,8 @@ impl LogIndex {
     /// Encodes the active segment's footer body. `out` must fit [`LogIndex::footer_bytes`], the summaries and the
     /// incarnations.
     ///
-    /// Frames are sorted by counting, directly into `out`, so many small frames need little time and no extra memory.
+    /// Frames are ordered by group with a counting sort, directly into `out`, so many small frames need little time and
+    /// no extra memory.
     pub(crate) fn footer(
         &self,
         summaries: &Summaries,
@@ -487,7 +495,8 @@ impl LogIndex {
         FooterBody { groups, frames, summary_bytes: summaries.bytes(), length }
     }
 
-    /// Turns the active segment's entries into spans that point at its footer.
+    /// Called when the active segment is sealed. For each group, records the range of its entries in that segment, and
+    /// where the segment's footer lists its frames.
     pub(crate) fn sealed(&mut self, body: &FooterBody) {
         let segment = self.writing;
         for &(slot, FooterGroup { at, count, .. }) in &body.groups {
@@ -496,7 +505,8 @@ impl LogIndex {
             // A compaction may have removed all of these entries.
             if g.touched == segment && !lo.is_zero() && lo <= g.last {
                 if g.spans.len() == g.spans.capacity() {
-                    // Doubling would leave room for 16 spans in every group of a journal with 9 segments.
+                    // Grow the list by half. Doubling would leave room for 16 spans in every group of a journal with 9
+                    // segments.
                     g.spans.reserve_exact(g.spans.len() / 2 + 1);
                 }
                 g.spans.push(Span { segment, lo, hi: g.last, at, count });
@@ -553,7 +563,8 @@ impl LogIndex {
         if from == 0 {
             self.dead_rows.shrink_to_fit();
         }
-        // A group whose slot was released may be listed twice, and one batch must not release its references twice.
+        // A group whose slot was released may be listed twice, and one batch must not subtract its references from an
+        // archived segment's live bytes twice.
         taken.sort_unstable();
         taken.dedup();
         for slot in taken.iter().filter_map(|id| self.by_id.get(id)) {
@@ -606,7 +617,7 @@ fn note(list: &mut Vec<GroupId>, g: &mut Group) {
     }
 }
 
-/// Applies a reset. Returns false if its frame must be ignored.
+/// Applies a record that discards the group's log. Returns false if the record's whole frame must be ignored.
 fn apply_reset(dead_rows: &mut Vec<GroupId>, g: &mut Group, reset: &Reset) -> bool {
     let &Reset { fresh, bootstrap, removed, quarantined } = reset;
     if removed.is_some_and(|replica| is_stale_removal(g.replica, replica)) {
@@ -721,7 +732,8 @@ mod tests {
         change(&mut index, Change { commit: Index(15), ..Change::default() });
         assert!(!index.groups[0].pins(1));
         append(&mut index, &mut summaries, 16, 5);
-        // A cut into the previous segment drops the open span, and the next append begins a new span.
+        // A truncation that reaches into the previous segment drops the group's span in the active segment, and the
+        // next append begins a new span.
         change(&mut index, Change { cut_tail: Some(Index(14)), ..Change::default() });
         assert_eq!(spans(&index), [(1, 1, 13)]);
         append(&mut index, &mut summaries, 14, 7);

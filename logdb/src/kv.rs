@@ -1,8 +1,9 @@
 //! The key-value store behind the journal: its trait and schema, with RocksDB, in-memory and custom
 //! implementations.
 //!
-//! The store holds the journal's state up to a checkpoint and is never ahead of the journal. A crash may lose writes
-//! since the last flush, but what survives is a prefix of whole batches, across both tables.
+//! The store contains the result of applying the journal's records up to a checkpoint, and is never ahead of the
+//! journal. A crash may lose writes since the last flush, but what survives is a prefix of whole batches, across both
+//! tables.
 
 use crate::codec::Rows;
 use crate::{OpenError, ReadError};
@@ -31,7 +32,7 @@ pub(crate) use rebuild::{RebuildingKv, open_read_only};
 /// The tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Table {
-    /// One row per group, and a few facts about the store.
+    /// One row per group, and a few rows of store metadata, such as its ID and its checkpoint.
     State = 0,
     /// Rows of committed entries, keyed by group and first index.
     Log = 1,
@@ -123,14 +124,15 @@ impl KvBatch {
 
 /// A store of two tables of sorted keys.
 pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
-    /// While the disk is full, a store may defer the batch. Reads then miss it until [`Kv::catch_up`] succeeds.
+    /// Writes a batch atomically. While the disk is full, a store may defer the batch. Reads then do not see it until
+    /// [`Kv::catch_up`] succeeds.
     fn write(&self, batch: KvBatch) -> KvResult<()>;
     /// Applies the deferred batches, in order. A flush does so too.
     fn catch_up(&self) -> KvResult<()> {
         Ok(())
     }
     fn get(&self, table: Table, key: &[u8]) -> KvResult<Option<Vec<u8>>>;
-    /// The rows of these groups, which must ascend.
+    /// Reads the state rows of these groups. The group IDs must be in ascending order.
     fn group_rows(&self, groups: &[GroupId]) -> KvResult<Vec<Option<Vec<u8>>>> {
         groups.iter().map(|group| self.get(Table::State, &group_key(*group))).collect()
     }
@@ -166,7 +168,7 @@ pub(crate) const KEY_CHECKPOINT: &[u8] = b"\0settled";
 /// The journal position that the key-value store reflects, and where replay starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
-    /// The last record that is checkpointed.
+    /// The sequence number of the last journal record that the key-value store reflects.
     pub(crate) seq: u64,
     /// The use ID of the segment with the next record. The sequence number alone is ambiguous. A segment that was
     /// prepared before a crash and never written has the same first sequence number as its replacement.
@@ -221,7 +223,7 @@ pub(crate) fn take_log_key(mut key: &[u8]) -> Option<(GroupId, Index)> {
     (key.len() == 16).then(|| (GroupId(key.get_u64()), Index(key.get_u64())))
 }
 
-/// The first key of archived segments' rows. Ascending by use number.
+/// The key at which the rows of archived segments start. Those rows are sorted by use number.
 pub(crate) const ARCHIVED_KEYS: &[u8] = &[ARCHIVED_PREFIX];
 
 pub(crate) fn archived_key(use_number: u64) -> Vec<u8> {
@@ -273,7 +275,7 @@ pub(crate) struct Reference {
     pub(crate) use_number: u64,
     /// The last entry.
     pub(crate) last: Index,
-    /// The group's items in the list of frames of the segment's footer.
+    /// The position and length of the group's part of the frame list in the segment's footer.
     pub(crate) at: u32,
     pub(crate) count: u32,
     /// The approximate size of the entries in the segment, in bytes. Never zero.
@@ -311,10 +313,11 @@ impl Reference {
 
     /// Trims a reference that starts at `from` to start at `first`, assuming that entries are equally large.
     ///
-    /// An estimate is safe. A segment's live bytes always equal the sum over its references, because both change in one
-    /// batch. No reference has zero bytes, so the sum is zero only when none is left. The estimate only affects which
-    /// segment is collected: an error costs an early copy, or keeps a file until its last entry is compacted. An exact
-    /// size would need a read of the footer for every compaction that ends inside a segment.
+    /// It is safe for a reference's size to be only an estimate. A segment's live bytes always equal the sum over its
+    /// references, because both change in one batch. No reference has zero bytes, so the sum is zero only when none is
+    /// left. The estimate only affects which segment is garbage collected: an error costs an early copy, or keeps a
+    /// file until its last entry is compacted. An exact size would need a read of the footer for every compaction that
+    /// ends inside a segment.
     pub(crate) fn starting_at(self, from: Index, first: Index) -> Self {
         let (all, left) = (u128::from(self.last.0 - from.0 + 1), u128::from(self.last.0 - first.0 + 1));
         let bytes = (u128::from(self.bytes) * left / all) as u64;

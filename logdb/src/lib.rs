@@ -63,9 +63,9 @@ pub struct Seq(pub u64);
 pub struct Update {
     /// The group.
     pub group: GroupId,
-    /// Term, vote and commit after this update. Always given.
+    /// Term, vote and commit after this update. Present in every update, even if they are unchanged.
     pub hard_state: HardState,
-    /// Removes the entries from this index on. Set whenever `runs` overwrites.
+    /// Removes the entries from this index on. Set whenever `runs` overwrites existing entries.
     pub cut_tail: Option<Index>,
     /// Contiguous runs to append right after the last entry.
     pub runs: SmallVec<Run, 1>,
@@ -78,7 +78,7 @@ pub struct Update {
 /// A group's metadata records. These are infrequent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// The replica exists on this host from here on.
+    /// Creates the group's replica on this host.
     Bootstrap(Bootstrap),
     /// A snapshot is durable on this host.
     Snapshot(SnapshotRecord),
@@ -90,7 +90,8 @@ pub enum Record {
     /// Part of the group's durable state is unreadable. Only this tombstone remains. The store writes this record
     /// during recovery. The host writes the record when it cannot rewrite a quarantined replica's log tail.
     Quarantined {
-        /// The affected replica, or [`REPLICA_NOT_KNOWN`] if the corrupt frame may have changed it.
+        /// The affected replica, or [`REPLICA_NOT_KNOWN`] if the corrupt frame may have replaced the replica with
+        /// another.
         replica: ReplicaId,
         /// The sequence number of the corrupt journal record, or zero if it is not known.
         record: u64,
@@ -98,7 +99,8 @@ pub enum Record {
 }
 
 /// The replica ID of a quarantined group whose real replica ID was lost. No removal matches it, so the group stays
-/// quarantined for as long as the data directory exists. Any ID under which the group restarted might be the lost ID.
+/// quarantined for as long as the data directory exists. The group cannot safely restart on this host, because any new
+/// replica ID might equal the lost ID.
 pub const REPLICA_NOT_KNOWN: ReplicaId = ReplicaId(u64::MAX);
 
 /// A replica's initial configuration.
@@ -136,8 +138,8 @@ pub struct SnapshotRecord {
 }
 
 impl SnapshotRecord {
-    /// Whether `replica` took the snapshot as a witness. Other snapshots without a file name their replica as a full
-    /// member.
+    /// Whether `replica` took the snapshot as a witness. A full replica's snapshot can also lack a file, but its
+    /// membership then lists `replica` as a full member.
     pub fn is_of_witness(&self, replica: ReplicaId) -> bool {
         self.bytes == 0 && !self.meta.membership.has_full_member(replica)
     }
@@ -158,12 +160,13 @@ pub struct GroupState {
     pub start: LogPos,
     /// The last entry; equals `start` when the log is empty.
     pub last: LogPos,
-    /// The first entry of every term that the kept log has, in order.
+    /// The position of the first entry of each term in the retained log, in order.
     pub terms: Vec<LogPos>,
     /// The replica was removed: nothing else is known.
     pub removed: bool,
-    /// The journal record that holds a corrupt durable frame of this group. Only the replica ID is retained. The
-    /// replica may have lost votes and acknowledgements, so it must never run again.
+    /// Set if the replica is quarantined: the sequence number of the journal record with a corrupt durable frame of
+    /// this group. Only the replica ID is retained. The replica may have lost votes and acknowledgements, so it must
+    /// never run again.
     pub quarantined: Option<u64>,
 }
 
@@ -181,7 +184,8 @@ pub struct Progress {
     pub durable_through: Seq,
     /// Whether submitted batches are still in flight.
     pub in_flight: bool,
-    /// The durable journal position. It never decreases across restarts unless durable data is lost.
+    /// The sequence number of the last durable journal record. It never decreases across restarts unless durable data
+    /// is lost.
     pub place: u64,
 }
 
@@ -322,17 +326,17 @@ pub trait LogDb: Send + 'static {
 
     /// Returns the groups whose uncommitted tail or unwritten commit index prevents recycling the oldest segment. The
     /// host must resubmit their hard state and uncommitted entries, with `cut_tail` at the first uncommitted entry,
-    /// even if the replica is stopped. Each check of the segment reports a group once.
+    /// even if the replica is stopped. A group is returned once each time that the store checks the segment.
     fn pinned(&mut self) -> Vec<GroupId>;
 
-    /// Called when nothing was submitted for a while. Writes a seal, so that recovery can tell a torn tail from
-    /// corruption.
+    /// Called when nothing was submitted for a while. Writes an empty record (a *seal*) that proves that the earlier
+    /// records were durable, so that recovery can tell a torn last write from corruption.
     fn idle(&mut self) -> Result<(), LogError>;
 
     /// Frees unused buffers after groups have quiesced. Optional.
     fn shrink(&mut self) {}
 
-    /// Seals the log and stops. All submitted batches are durable after `Ok`.
+    /// Writes a final empty record, as `idle` does, and stops the store. All submitted batches are durable after `Ok`.
     fn close(&mut self) -> Result<(), LogError>;
 
     /// Reads entries, from any thread.
@@ -375,9 +379,9 @@ pub trait LogReader: Send + Sync + 'static {
         None
     }
 
-    /// Lets a later checkpoint drop the group's tombstone, if the removal of `replica` is its last durable record. The
-    /// group must get no more updates until it is bootstrapped again. The request is not durable, and a bootstrap
-    /// cancels it.
+    /// Lets a later checkpoint drop the group's tombstone, if the removal of `replica` is the group's last durable
+    /// record. The group must get no more updates until it is bootstrapped again. The request is not durable, and a
+    /// bootstrap cancels it.
     fn forget(&self, _group: GroupId, _replica: ReplicaId) {}
 
     /// Returns a job that gives the space of all durably compacted entries back to the file system, or `None` if the

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 /// Returns a needed file that is missing or shorter than `bytes_min`. The file must be in `needed` both before and
 /// after the check.
 ///
-/// The store deletes a file only once it is not needed, and reuses no name, so its own deletions are never reported.
+/// The store deletes a file only once it is not needed, and reuses no name. So a file that the store itself deleted is
+/// absent from the second `needed` set, and is never reported.
 pub(crate) fn find(disk: &dyn Disk, bytes_min: u64, needed: impl Fn() -> BTreeSet<PathBuf>) -> Option<PathBuf> {
     let mut gone = needed();
     let is_short = |path: &PathBuf| disk.open_read(path).and_then(|file| file.len()).is_ok_and(|len| len < bytes_min);

@@ -1,14 +1,14 @@
 //! Ties a store to the file system and the back end that hold its data.
 //!
-//! With custom storage, the directory and the key-value store can be swapped or lost separately. Either one alone would
-//! look like a new store or an interrupted creation, and the host would forget its votes. So each records that the
-//! other exists: the directory by an empty marker file, and the key-value store by a row.
+//! With custom storage, the directory and the key-value store can be swapped or lost separately. Either one without the
+//! other would look like a new store or an interrupted creation, and the host would forget its votes. So each records
+//! that the other exists: the directory by an empty marker file, and the key-value store by a row.
 
 use crate::kv::{KEY_CREATED, Kv, KvBatch, Table};
 use crate::{OpenError, SharedLogConfig, identity};
 use longboat_io::{Disk, RealDisk, SharedDisk};
 
-/// The marker of a store whose rows are in a custom back end.
+/// The name of the marker file that shows that a store's rows are in a custom back end.
 pub(crate) const MARKER: &str = "custom-backend";
 /// The subdirectory that is reserved for a custom back end's own files.
 pub(crate) const BACKEND_DIR: &str = "backend";
@@ -27,7 +27,8 @@ pub(crate) fn check_backend(disk: &SharedDisk, config: &SharedLogConfig) -> Resu
     }
 }
 
-/// Checks that an empty custom file system does not hide a store on the real disk.
+/// Fails if the custom file system is empty but the same directory on the real disk contains a store, which the host
+/// would otherwise ignore.
 pub(crate) fn check_not_hidden(config: &SharedLogConfig) -> Result<(), OpenError> {
     if config.custom_file_system && RealDisk.exists(&config.data_dir.join(identity::FILE))? {
         return Err(mismatch(config, "the store is on the operating system's file system, not on the custom one"));
@@ -35,8 +36,8 @@ pub(crate) fn check_not_hidden(config: &SharedLogConfig) -> Result<(), OpenError
     Ok(())
 }
 
-/// Checks that `kv` has never been part of a complete store, and sets the marker of the store that is being created.
-/// The caller syncs the directory.
+/// Checks that `kv` has never been part of a complete store, and creates or removes the marker file to match the back
+/// end of the new store. The caller syncs the directory.
 pub(crate) fn begin(disk: &SharedDisk, config: &SharedLogConfig, kv: &dyn Kv) -> Result<(), OpenError> {
     if kv.get(Table::State, KEY_CREATED)?.is_some() {
         return Err(mismatch(config, "the log back end holds a store whose files are not on this file system"));
@@ -50,8 +51,8 @@ pub(crate) fn begin(disk: &SharedDisk, config: &SharedLogConfig, kv: &dyn Kv) ->
     Ok(())
 }
 
-/// Records in `kv` that the store is complete. Called at every open, because a crash may have prevented the call at
-/// creation.
+/// Records in `kv` that the store's creation has finished. Called at every open, because a crash may have prevented the
+/// call at creation.
 pub(crate) fn complete(config: &SharedLogConfig, kv: &dyn Kv) -> Result<(), OpenError> {
     if config.has_custom_storage() && kv.get(Table::State, KEY_CREATED)?.is_none() {
         let mut batch = KvBatch::default();

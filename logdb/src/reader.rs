@@ -97,7 +97,8 @@ impl SharedReader {
                     return Err(ReadError::Unavailable);
                 }
                 let Some(segment) = self.shared.archive.segment(use_number) else {
-                    // References are deleted before their segment, so a retry will not find this reference again.
+                    // The segment was freed after the reference was read. References are deleted before their segment,
+                    // so a retry will not find this reference again.
                     if missed.replace(use_number) == Some(use_number) {
                         return Err(ReadError::Unavailable);
                     }
@@ -120,7 +121,7 @@ impl SharedReader {
         Ok(())
     }
 
-    /// A missing row is an error unless it was compacted concurrently.
+    /// Fails if the next entry's missing row should exist. A row that was compacted during the read is not an error.
     fn check_missing_row(&self, out: &Gather) -> Result<(), ReadError> {
         let index = self.shared.index.read();
         let checkpointed = |g: &crate::index::Group| g.start < out.next && out.next <= g.checkpointed;
@@ -181,8 +182,8 @@ impl Gather {
     }
 }
 
-/// Reads frames in ascending order. Each frame is valid up to the first entry of the next frame, and the last frame up
-/// to `after`.
+/// Reads frames in ascending order. A frame's entries are valid only before the first index of the next frame, which
+/// overwrites any later ones. For the last frame, `after` is that index.
 fn read_frames(
     segment: &Segment,
     frames: &[FrameAt],
@@ -238,7 +239,7 @@ fn footer_list(segment: &Segment, from: u32, to: u32) -> Result<Vec<FrameAt>, Re
 /// Reads the next entries from this span, up to the span's end.
 pub(crate) fn read_footer(segment: &Segment, span: &Span, out: &mut Gather) -> Result<(), ReadError> {
     segment.check_list()?;
-    // The last frame that starts at or before the next entry: the list is ascending.
+    // Binary search for the last frame that starts at or before the next entry to read.
     let (mut from, mut to) = (span.at, span.at + span.count);
     while to - from > 1 {
         let middle = from + (to - from) / 2;

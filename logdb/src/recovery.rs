@@ -12,9 +12,10 @@
 //! # Unreadable blocks
 //!
 //! An unreadable block is treated as zeros under the same rules, and is harmless if it is not needed. Such a block
-//! never counts as part of a torn write, because a torn write leaves readable bytes. Also, a bit flip leaves later
-//! records and the seal as proof, whereas a disk can lose several small records and the seal together. Without a later
-//! write, the outcome depends on where the block is:
+//! never counts as part of a torn write, because a torn write leaves readable bytes. Also, after a bit flip, later
+//! records and the seal (the empty record written when idle) still prove that the damaged record was durable, whereas a
+//! disk can lose several small records and the seal together. Without a later write, the outcome depends on where the
+//! block is:
 //!
 //! - In a record's frames: the record counts as durable. If it was in fact torn, some groups are quarantined
 //!   needlessly, and the others recover as if the write had completed.
@@ -90,9 +91,10 @@ pub(crate) struct Replayed {
     pub(crate) last_seq: u64,
     /// The largest use number that any file has.
     pub(crate) use_number_max: u64,
-    /// Blocks to rewrite before any other write.
+    /// The most recently written blocks, which may exist only in the page cache. They must be rewritten and synced
+    /// before any other write.
     pub(crate) last_written: Vec<LastWritten>,
-    /// The summaries of the active segment.
+    /// Each group's summary of its frames in the active segment, for the segment's footer.
     pub(crate) summaries: Summaries,
     /// Whether the block at `position` holds the header of a torn record or footer.
     pub(crate) torn: bool,
@@ -166,7 +168,7 @@ pub(crate) fn find(disk: &SharedDisk, dir: &Path, owner: Owner) -> Result<Found,
         found.next_number = found.next_number.max(number + 1);
         let file = SegmentFile::open(disk, &path)?;
         let header = header(&file, owner)?;
-        // There may be more files than a process may have open.
+        // Close the file for now, because the journal may have more files than the process may have open.
         file.close();
         match header {
             Some(header) => found.candidates.push(Candidate { header, file }),
@@ -197,7 +199,8 @@ pub(crate) fn holds_records(disk: &SharedDisk, dir: &Path) -> Result<bool, OpenE
     Ok(false)
 }
 
-/// Moves the archived segments out of `found`, checking each file's use against its row.
+/// Moves the archived segments out of `found`, checking that each file's header has the use number and use ID recorded
+/// in the segment's row.
 pub(crate) fn take_archived(found: &mut Found, rows: Vec<(u64, ArchivedRow)>) -> Result<Archive, OpenError> {
     let take = |(use_number, row): (u64, ArchivedRow)| {
         let at = found.candidates.partition_point(|c| c.header.use_number < use_number);
@@ -289,8 +292,8 @@ pub(crate) fn replay(
     })
 }
 
-/// Keeps one full-length unused file. The other unused files were left by crashes or a full disk, and reserving their
-/// space now could fail too.
+/// Keeps one full-length unused file, and returns the paths of the others as surplus. The other unused files were left
+/// by crashes or a full disk, and reserving their space now could fail too.
 fn keep_one(mut blank: Vec<SegmentFile>, segment_bytes: u64) -> (Option<SegmentFile>, Vec<PathBuf>) {
     let whole = blank.iter().position(|f| f.capacity >= segment_bytes);
     let kept = whole.map(|at| blank.remove(at));
@@ -347,7 +350,8 @@ impl Replay {
         self.index.release_slots();
         self.summaries = Summaries::default();
         let mut window = Window::new(&file, READ_BYTES);
-        // Until the first record, the latest writes are this header block and the previous footer.
+        // Until this segment's first record is found, the journal's latest writes are this segment's header block and
+        // the previous segment's footer.
         self.last_written.retain(|w| w.offset != 0);
         self.last_written.drain(..self.last_written.len().saturating_sub(1));
         self.last_written.push(LastWritten { file: Arc::clone(&file), offset: 0, length: BLOCK });
@@ -485,7 +489,8 @@ impl Replay {
         tracing::debug!(after = self.last_seq, why, "reached the end of the journal");
     }
 
-    /// Later segments may have been prepared, but nothing can have been written to them.
+    /// Checks the segments after the active one. A crash may have left such a segment with a header, but it must have
+    /// no records.
     fn check_later<'a>(
         &self,
         active: &SegmentHeader,
@@ -584,7 +589,7 @@ pub(crate) fn states(groups: Vec<Folded>) -> Vec<GroupState> {
     groups.into_iter().map(|f| f.state).collect()
 }
 
-/// Turns a group's row into the initial state of a fold.
+/// Converts the state from a group's row into a `Folded`, to which the effects of later journal frames are applied.
 pub(crate) fn folded(state: GroupState, rows: Rows) -> Folded {
     Folded { state, rows, reset: false }
 }

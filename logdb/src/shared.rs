@@ -19,8 +19,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The pressure reported when files cannot be created and the reserve is in use. Far above the level at which a host
-/// rejects proposals.
+/// The journal pressure that is reported when no segment file can be created and the journal is using up its free
+/// files. Far above the level at which a host rejects proposals.
 const STARVED_PERCENT: u32 = 1000;
 
 /// The state that all handles of a store share.
@@ -46,7 +46,8 @@ pub(crate) struct Shared {
     pub(crate) polls_until_retry: Countdown,
     /// The key-value store has run out of space, and has not flushed since.
     pub(crate) awaits_space: AtomicBool,
-    /// The pass that waits for a flush. The pass outlives its job only while the store waits for disk space.
+    /// The checkpoint pass that has written its rows, and is waiting for the key-value store to flush them. It stays
+    /// here after its job ends only if the disk is full.
     pub(crate) written_pass: Mutex<Option<WrittenPass>>,
     pub(crate) checkpointed_entries: AtomicU64,
     /// Size of the rows at the last checkpoint. Cached, because statistics are read often and computing the size visits
@@ -55,7 +56,7 @@ pub(crate) struct Shared {
     /// The first failure of a background job.
     pub(crate) failure: Mutex<Option<LogError>>,
     pub(crate) job_running: AtomicBool,
-    /// Polls until the next standalone garbage collection.
+    /// The number of polls for background work until the next garbage collection that runs without a checkpoint.
     pub(crate) polls_until_gc: Countdown,
     /// Whether a preallocation job exists.
     pub(crate) prealloc_running: AtomicBool,
@@ -70,16 +71,17 @@ pub(crate) struct Shared {
 pub(crate) struct Pins {
     /// The pinning groups that have not been reported to the host yet.
     pub(crate) unreported: Vec<GroupId>,
-    /// All pinning groups at the last check, and the segment they pin.
+    /// The groups that had uncommitted entries in the oldest segment at the last check, and that segment's use number.
     pub(crate) groups: Vec<GroupId>,
     pub(crate) segment: u64,
-    /// The last record at the first poll after the pins were checked, and the number of idle polls since then.
+    /// The sequence number of the journal's last record at the first poll after the pinning groups were determined, and
+    /// the number of idle polls since then.
     pub(crate) checked_at: Option<u64>,
     pub(crate) idle_polls: u32,
 }
 
 impl Shared {
-    /// Latches the first failure of a background job; the writer reports it.
+    /// Stores the first failure of a background job; the writer reports it.
     pub(crate) fn fail(&self, error: LogError) {
         tracing::error!(%error, "log store housekeeping failed");
         self.failure.lock().get_or_insert(error);
@@ -102,7 +104,7 @@ impl Shared {
         self.space.allowance(groups)
     }
 
-    /// Whether a job may write this many bytes of entries.
+    /// Whether there is enough free disk space for a background job to write this many bytes of entries.
     pub(crate) fn fits(&self, bytes: u64) -> bool {
         self.allowance().is_some_and(|allowance| bytes <= allowance)
     }
@@ -112,7 +114,8 @@ impl Shared {
     }
 
     /// Size of the segments in use, excluding archived ones. An oversized active segment counts as a segment of normal
-    /// size. It is checkpointed only when full, and it would never fill if its size held back proposals.
+    /// size. Such a segment is checkpointed only when it is full, and it would never fill if its size made the host
+    /// reject proposals.
     pub(crate) fn live_bytes(&self) -> u64 {
         let index = self.index.read();
         let bytes = |s: &Arc<Segment>| match s.sealed.get() {

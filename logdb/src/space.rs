@@ -1,8 +1,8 @@
 //! Disk space: how eagerly the store frees it, how much background jobs may use, and the ballast file.
 //!
-//! Freeing space takes space, and a full disk stops all writes. So while space is low, a job writes only what fits.
-//! The ballast is a file without contents that is deleted when nothing else makes room to open the store or to write a
-//! checkpoint. It is restored when there is space again.
+//! Freeing disk space requires writing some data first, and a full disk stops all writes. So while space is low, a job
+//! writes only what fits. The ballast is a file without contents that is deleted when nothing else makes room to open
+//! the store or to write a checkpoint. It is restored when there is space again.
 
 use crate::SharedLogConfig;
 use crate::journal::pool::Countdown;
@@ -15,9 +15,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(crate) const BALLAST: &str = "ballast";
 /// The ballast is restored only if this many times its size is free.
 const FREE_TIMES_BALLAST: u64 = 4;
-/// Polls for background work between attempts to restore the ballast.
+/// The number of polls for background work between attempts to recreate the ballast file.
 const POLLS_UNTIL_RESTORE: u32 = 100;
-/// Space for a flush without entries: the key-value store's own files, plus a row per group.
+/// The disk space needed to flush a checkpoint that copies no entries: the key-value store's own files, plus a row per
+/// group.
 const FLUSH_BYTES: u64 = 128 << 10;
 const FLUSH_BYTES_PER_GROUP: u64 = 256;
 
@@ -27,7 +28,7 @@ pub(crate) enum Urgency {
     /// Garbage is left to accumulate up to the journal's limit, since most entries are compacted before they are
     /// copied.
     Normal,
-    /// The application has asked for the space.
+    /// The application has asked the store to free disk space.
     Requested,
     /// The disk is running out of space.
     LowSpace,
@@ -83,7 +84,7 @@ impl Space {
         self.has_ballast.store(false, Ordering::Relaxed);
     }
 
-    /// Counts one poll. Returns whether to call [`Space::restore_ballast`].
+    /// Counts one poll for background work. Returns whether to call [`Space::restore_ballast`].
     pub(crate) fn wants_ballast(&self) -> bool {
         self.ballast_bytes > 0 && !self.has_ballast.load(Ordering::Relaxed) && self.polls_until_restore.tick()
     }

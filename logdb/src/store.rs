@@ -75,7 +75,8 @@ impl SharedLog {
         }
         pairing::complete(&config, &*kv)?;
         let opened = recover_store(Arc::clone(&disk), &config, ids, store, kv, locks)?;
-        // Migrate last, so that if opening fails, the release that wrote the store can still examine it.
+        // Raise the store's feature level last, so that if opening fails, the release that wrote the store can still
+        // examine it.
         identity::migrate(&disk, dir, config.host_id)?;
         Ok(opened)
     }
@@ -87,7 +88,7 @@ impl SharedLog {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
-    /// Latches the first error of the journal. It is final.
+    /// Stores the journal's first write error. All later calls fail with that error.
     fn latch(&mut self, result: io::Result<()>) -> Result<(), LogError> {
         result.map_err(|e| {
             tracing::error!(error = %e, "journal write failed; the log store rejects writes until the host restarts");
@@ -217,7 +218,8 @@ fn open_kv(disk: &SharedDisk, config: &SharedLogConfig) -> Result<Box<dyn Kv>, O
     Ok(match config.key_value {
         #[cfg(feature = "rocksdb")]
         KeyValue::RocksDb => {
-            // A custom RocksDB environment has its own directories.
+            // A custom RocksDB environment may keep its files elsewhere, so create the directory only for the default
+            // environment.
             if config.rocks_env.is_none() {
                 longboat_io::private::create_dir_all(&dir)?;
             }
@@ -267,7 +269,8 @@ fn create(
     if rows > 0 {
         return Err(OpenError::Corrupt(format!("{} contains groups, but its `store` file is missing", dir.display())));
     }
-    // An interrupted attempt stored its ID before creating segments. Reuse the ID to recognize them.
+    // An interrupted attempt to create the store saved the store ID before it created segments. Reuse that ID, so that
+    // those segments are recognized as this store's leftovers.
     let begun = kv.get(Table::State, KEY_IDENTITY)?.and_then(|id| Some(u128::from_le_bytes(id.try_into().ok()?)));
     let store = begun.map_or_else(|| ids.store(), |id| Ok(StoreId(id)))?;
     let mut batch = KvBatch::default();
@@ -290,7 +293,7 @@ fn create(
 }
 
 /// Syncs a directory and its ancestors, because this attempt or an interrupted attempt may have created any of them.
-/// Skips the ancestors that are unreadable or do not support syncing, since they hold no new entry.
+/// Skips the ancestors that are unreadable or do not support syncing, since no directory was created in them.
 fn sync_path(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     disk.sync_dir(dir)?;
     for above in dir.ancestors().skip(1) {
@@ -382,8 +385,9 @@ fn recover_store(
     }
     let mut active = Active { segment, position, ..active };
     if torn {
-        // The torn header must not become valid again. A later record may put the same runs in the same place, and a
-        // later footer may have the same list but name a different next segment.
+        // Erase the header of the torn record or footer, so that later writes cannot make it valid again. A later
+        // record may put the same runs in the same place, and a later footer may have the same list but name a
+        // different next segment.
         erase(&mut *active.file, position)?;
     }
     let incarnation = incarnation(ids, &active, last_seq)?;
@@ -398,7 +402,8 @@ fn recover_store(
     Ok(Opened { log, store, place, groups: recovery::states(groups) })
 }
 
-/// Draws the incarnation ID. A seeded ID depends on all data that earlier incarnations left in the blocks ahead.
+/// Draws the incarnation ID. With a seed, the ID also depends on all data that earlier incarnations left in the active
+/// segment after the write position, so it differs from their IDs.
 fn incarnation(ids: Ids, active: &Active, last_seq: u64) -> io::Result<u64> {
     let file = &active.segment.file;
     let bytes = if ids.is_random() { 0 } else { file.capacity - active.position };

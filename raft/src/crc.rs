@@ -67,7 +67,8 @@ fn short(sum: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64};
     let word = |state, word: &[u8; 8]| _mm_crc32_u64(state, u64::from_le_bytes(*word));
     let (mut state, mut rest) = (u64::from(!sum), bytes);
-    // Pieces of fixed sizes need no loop over their words. Such a loop would take more instructions than the checksum.
+    // Use pieces of fixed sizes, so that the compiler unrolls the loop over their words. Such a loop would take more
+    // instructions than the checksum.
     while let Some((piece, after)) = rest.split_first_chunk::<64>() {
         (state, rest) = (piece.as_chunks().0.iter().fold(state, word), after);
     }

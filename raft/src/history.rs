@@ -1,5 +1,5 @@
-//! Identifies a group's history. Raft compares log positions, which mean nothing between replicas that began from
-//! different members or different states.
+//! Identifies a group's history by its epoch and by a fingerprint of how that epoch began. Raft compares log positions,
+//! which mean nothing between replicas that began from different members or different states.
 //!
 //! Invariant: fingerprints are stored and compared across builds, so their computation never changes.
 
@@ -28,7 +28,7 @@ impl Fingerprint {
         Self((stable_hash(words.chain(export)) >> EPOCH_BITS).max(1))
     }
 
-    /// Takes the low 48 bits.
+    /// Creates a fingerprint from the low 48 bits of `bits`.
     pub fn from_bits(bits: u64) -> Self {
         Self(bits & (u64::MAX >> EPOCH_BITS))
     }
@@ -39,12 +39,12 @@ impl Fingerprint {
     }
 }
 
-/// An epoch (low 16 bits) and a fingerprint (high 48 bits). Every message carries its sender's history.
+/// An epoch (low 16 bits) and a fingerprint (high 48 bits). Every message carries this value for its sender's group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct History(pub u64);
 
 impl History {
-    /// Panics if the epoch exceeds 16 bits, which imports rule out.
+    /// Panics if the epoch exceeds 16 bits, which cannot happen, because imports enforce that limit.
     pub fn new(epoch: GroupEpoch, fingerprint: Fingerprint) -> Self {
         assert!(epoch.0 >> EPOCH_BITS == 0, "epoch {epoch} is out of range");
         Self(fingerprint.0 << EPOCH_BITS | epoch.0)

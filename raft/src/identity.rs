@@ -1,7 +1,8 @@
 //! The *identity* of a group: its ID, epoch and origin. An ID alone is not enough: imports, restores and recoveries
 //! begin new epochs under the same ID, and a rollback lets an unrelated group take the ID.
 //!
-//! Invariant: records of groups are compared only through [`Relation`].
+//! Invariant: code that asks whether two stored records describe the same group compares them only through
+//! [`Relation`].
 
 use crate::{Fingerprint, GroupEpoch, GroupId, History, LogPos, Membership, stable_hash};
 
@@ -28,7 +29,7 @@ pub enum Relation {
 }
 
 impl GroupIdentity {
-    /// The identity of `group` that has this history.
+    /// The identity of `group` with the epoch and origin in `history`.
     pub fn new(group: GroupId, history: impl Into<History>) -> Self {
         Self { group, history: history.into() }
     }
@@ -51,7 +52,7 @@ impl GroupIdentity {
         if self.group == other.group { Relation::of(self.history, other.history) } else { Relation::Unrelated }
     }
 
-    /// Whether deleting the group with the identity `deleted` also ends the group with this identity.
+    /// Whether deleting the group with the identity `deleted` also deletes the group with this identity.
     pub fn ends_with(self, deleted: Self) -> bool {
         matches!(self.relation_to(deleted), Relation::Same | Relation::Superseded)
     }

@@ -56,8 +56,8 @@ id! {
     Index(u64)
 }
 id! {
-    /// The number that identifies one history of a group. An import raises the epoch, and messages from a lower epoch
-    /// are dropped.
+    /// The number that distinguishes the successive histories of the log of one group ID. An import raises the epoch,
+    /// and messages from a lower epoch are dropped.
     GroupEpoch(u64)
 }
 id! {

@@ -62,14 +62,14 @@ impl<T: Emptied> BoxPool<T> {
     /// The most allocations kept.
     const SPARES_MAX: usize = 1024;
 
-    /// Gives the box an allocation, unless it has one.
+    /// Gives the box a spare allocation from the pool, unless the box already has an allocation.
     pub fn fill(&mut self, lazy: &mut LazyBox<T>) {
         if lazy.0.is_none() {
             lazy.0 = self.0.pop();
         }
     }
 
-    /// Takes the box's allocation if its value is empty.
+    /// Moves the box's allocation into the pool if the box's value is empty.
     #[inline]
     pub fn recycle(&mut self, lazy: &mut LazyBox<T>) {
         if let Some(spare) = lazy.0.take_if(|value| value.is_emptied())

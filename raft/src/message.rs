@@ -54,11 +54,12 @@ pub enum Body {
         /// The last index that is known to match.
         matched: Index,
     },
-    /// A leader's heartbeat. Carries the follower's safe commit index and confirms reads (thesis section 6.4).
+    /// A leader's heartbeat. Carries a commit index that the follower can safely adopt, and confirms reads (thesis
+    /// section 6.4).
     Heartbeat {
         /// The leader's commit index, capped at the index through which this follower's log is known to match.
         commit: Index,
-        /// The leader's newest read round, 0 if none is in progress.
+        /// The number of the leader's newest heartbeat round that confirms reads, or 0 if no such round is in progress.
         read_round: u64,
         /// Offers delegation: the follower may stop its election timer, and leave failure detection to its host.
         delegate: bool,
@@ -69,20 +70,22 @@ pub enum Body {
         read_round: u64,
         /// Whether the follower's host has no capacity for entries.
         overloaded: bool,
-        /// Whether the follower has left failure detection to its host.
+        /// Whether the follower has stopped its election timer, and relies on its host to detect the leader's failure.
         delegated: bool,
     },
     /// Tells a follower that the commit index has advanced, when there are no entries to send.
     Commit {
         /// The leader's commit index. The follower adopts the index as far as its log is known to match the leader's
-        /// log. The follower also remembers the full index, because this message may overtake appends.
+        /// log. The follower also remembers the full index, because this message may arrive before the appends that it
+        /// refers to.
         commit: Index,
     },
     /// RequestVote (paper section 5.2), and pre-vote (thesis section 9.6).
     RequestVote {
         /// Only asks whether a vote would be given; changes no state.
         pre: bool,
-        /// The leader asked for this election (thesis section 3.10): a live leader is no reason to refuse.
+        /// The leader asked for this election (thesis section 3.10), so a voter must not refuse it just because that
+        /// leader is still live.
         transfer: bool,
         /// The last entry of the candidate's log.
         last: LogPos,
@@ -101,10 +104,10 @@ pub enum Body {
     WitnessSnapshot(Box<SnapshotMeta>),
     /// A follower cannot recover from its own log and needs a snapshot.
     SnapshotNeeded {
-        /// The lowest index that the snapshot must cover.
+        /// The lowest index at which the snapshot may end.
         at_least: Index,
     },
-    /// Asks the leader for an index to read at (thesis section 6.4).
+    /// Asks the leader for the index that must be applied before a linearizable read (thesis section 6.4).
     ReadIndex {
         /// The number of this request, unique for the requesting replica.
         context: u64,
@@ -132,7 +135,7 @@ pub enum Body {
     CloseForwards {
         /// The term in which the proposals were forwarded.
         term: Term,
-        /// The proposals concerned.
+        /// The forwarded proposals that the leader should stop accepting.
         forwards: Forwards,
     },
     /// The leader's reply to `CloseForwards`. Closed proposals that are not in the leader's log by now will never be
@@ -140,7 +143,7 @@ pub enum Body {
     ForwardsClosed {
         /// The leader's term.
         term: Term,
-        /// The proposals concerned.
+        /// The forwarded proposals that the leader no longer accepts.
         forwards: Forwards,
         /// The last index of the leader's log.
         end: Index,
@@ -177,7 +180,7 @@ pub enum Body {
     },
     /// An idle leader asks a follower to quiesce. Sent once the leader's commit index is durable.
     Quiesce {
-        /// The number of the attempt within the leader's term.
+        /// The number of this attempt to quiesce, within the leader's term.
         round: u64,
         /// The last entry of the leader's log. The follower's last entry must be the same.
         last: LogPos,
@@ -186,7 +189,7 @@ pub enum Body {
     },
     /// The response to `Quiesce`.
     QuiesceResponse {
-        /// The round that is answered.
+        /// The `round` of the `Quiesce` request that this message answers.
         round: u64,
         /// Whether the follower quiesces. If so, its log and commit index are durable.
         agreed: bool,
@@ -202,7 +205,7 @@ pub enum Body {
 /// separate, increasing sequences.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Forwards {
-    /// The random number of the proposing replica's incarnation, as in [`crate::Origin`].
+    /// The random number that the proposing replica drew when it started, as in [`crate::Origin`].
     pub start: u64,
     /// Includes the commands whose sequence numbers are below this value.
     pub commands: u64,
@@ -301,7 +304,7 @@ impl TransferAnswer {
 pub enum CheckAnswer {
     /// The hash of the replica's state at the check's index.
     Hash(u64),
-    /// The replica's state machine has no hash.
+    /// The replica's state machine does not compute a hash of its state.
     NoHash,
     /// The replica has applied only through this index.
     Behind(Index),

@@ -39,7 +39,7 @@ impl Rng {
         low + self.below(high - low + 1)
     }
 
-    /// A number from `low` to `high` whose magnitude is uniform: small numbers are as likely as large numbers.
+    /// A number from `low` to `high` with a log-uniform distribution: each order of magnitude is equally likely.
     pub fn magnitude(&mut self, low: u64, high: u64) -> u64 {
         let (low_log, high_log) = ((low.max(1) as f64).ln(), (high.max(1) as f64).ln());
         let at = low_log + (high_log - low_log) * (self.below(1 << 20) as f64 / (1u64 << 20) as f64);

@@ -1,11 +1,13 @@
 //! Keeps the hosts of different clusters apart, before any of their data is recorded or read.
 //!
-//! Invariant: this module never refuses a store without an established cluster, or a build that states no cluster.
+//! Invariant: this module never refuses a host whose store belongs to no cluster yet, or whose build does not send a
+//! cluster ID.
 
 use longboat_raft::HostId;
 use std::sync::OnceLock;
 
-/// Parts of the refusals, by which a [`LinkFault`](crate::LinkFault) is recognized.
+/// Phrases in the refusal messages, by which a [`LinkFault`](crate::LinkFault) is recognized as a cluster or timeline
+/// mismatch.
 const OTHER_CLUSTER: &str = "belong to different clusters";
 const OTHER_TIMELINE: &str = "belongs to a restored copy of the other's cluster";
 
@@ -16,16 +18,19 @@ pub struct Affiliation {
     pub cluster: u128,
     /// Identifies the last offline restore into the store. Zero if there was none.
     pub plan: u64,
-    /// The store's timeline, or `None` while the store waits for the other hosts of its restore.
+    /// The store's timeline, or `None` while the store waits for the other hosts that take part in its restore.
     pub timeline: Option<u64>,
 }
 
-/// What a transport needs to know of its host in order to refuse strangers. No method may block.
+/// What a transport needs to know of its host in order to refuse the hosts of other clusters and timelines. No method
+/// may block.
 pub trait Admission: Send + Sync + 'static {
-    /// The affiliation of the host's store, once the store has one. The store's cluster never changes afterwards.
+    /// The cluster and timeline of the host's store, once the store belongs to a cluster. The store's cluster never
+    /// changes afterwards.
     fn affiliation(&self) -> Option<Affiliation>;
 
-    /// Whether the store has met this host, or the store's restore has named this host.
+    /// Whether the local store has been in contact with `host` before, or the last restore into the store has listed
+    /// `host`.
     fn is_member(&self, host: HostId) -> bool;
 }
 
@@ -66,9 +71,10 @@ impl Screen {
         }
     }
 
-    /// Refuses a peer of another cluster, and an unknown host on another timeline. A member or a listed host is
-    /// admitted, so that it can be told of a restore that it has missed. A host that waits for a timeline admits its
-    /// whole cluster, which may still be serving.
+    /// Refuses a peer of another cluster, and an unknown host on another timeline. A known member, or a host in the
+    /// registry, is admitted even on another timeline, so that it can be told of a restore that it has missed. A
+    /// restored host that has no timeline yet admits every host of its cluster, because that cluster may still be
+    /// serving.
     pub(crate) fn check(
         &self,
         local: HostId,

@@ -3,8 +3,9 @@
 //! The application moves opaque frames. Everything that safety depends on is in each frame's [`envelope`], and this
 //! module checks it.
 //!
-//! Invariants: a process is reported to the sink before its first frame; frames of a superseded process are dropped,
-//! since its store would fence its successor's replicas; the application is never called with the inbox locked.
+//! Invariants: a process is reported to the sink before its first frame; frames from a host's earlier process are
+//! dropped, because reporting its store ID would get the current process's replicas fenced; the application is never
+//! called with the inbox locked.
 
 mod envelope;
 mod inbox;
@@ -29,13 +30,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-/// The most replaced stores remembered per host. No frame is assumed to stay in flight while its sender loses its
-/// directory more often than this.
+/// How many of a host's former store IDs are remembered. The assumption is that a host does not lose its data directory
+/// more often than this while one of its frames is still in flight.
 const FORMER_STORES_MAX: usize = 8;
-/// An envelope without a body on this lane asks the receiver to introduce itself.
+/// An envelope without a body on this lane asks the receiver to reply with an envelope that states its own identity.
 const PROBE_LANE: Lane = Lane::Bulk;
-/// How long a refused frame is reported as the reason why its sender is unreachable. A running host sends a frame about
-/// every second.
+/// How long the refusal of a frame is reported as the reason why its sender is unreachable. A running host sends a
+/// frame about every second.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Carries frames between hosts, in place of the built-in TCP transport.
@@ -87,7 +88,7 @@ pub enum SendError {
     Unreachable,
 }
 
-/// One start of a host.
+/// Identifies one run of a host's process, from its start to its exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// Hosts of other deployments are refused.
@@ -134,7 +135,7 @@ enum Sender {
 }
 
 impl Adapter {
-    /// Starts `custom`. Each traffic class may have `queue_bytes_max` waiting to be polled.
+    /// Starts `custom`. Up to `queue_bytes_max` bytes of received frames per traffic class may wait to be polled.
     ///
     /// # Errors
     /// Returns the error of [`CustomTransport::start`].
@@ -213,7 +214,8 @@ impl Adapter {
                 self.outdated.lock().remove(&from.host);
                 bump(&self.inbox.counters().connected);
                 sink.connected(from.host, from.store, from.incarnation);
-                // The peer must learn this host's store even if no replica here answers it.
+                // Send this host's identity to the peer. The peer must learn this host's store ID even if no replica
+                // here replies to it.
                 self.connect(from.host);
             }
         }
@@ -275,7 +277,7 @@ impl Transport for Adapter {
         self.screen.set(admission);
     }
 
-    /// Sends an envelope without a body, which only introduces this host.
+    /// Sends an envelope without a body, which only tells the peer this host's identity.
     fn connect(&self, host: HostId) {
         self.send(host, Lane::Control, &[]);
     }
@@ -299,7 +301,8 @@ impl Transport for Adapter {
         self.inbox.wake();
     }
 
-    /// Probes the hosts that are not connected, so that a later call can succeed.
+    /// Sends a probe to each host that is not connected. The replies reveal those hosts' feature levels, so that a
+    /// later call can succeed.
     fn finalize_level(
         &self,
         level: u32,

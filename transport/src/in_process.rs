@@ -109,7 +109,8 @@ impl InProcessHub {
 }
 
 impl Net {
-    /// Tells the other hosts that this host, which is no longer in the table, has left.
+    /// Closes the inbox of a host that has been removed from the hub, and tells the other hosts that it has
+    /// disconnected.
     fn leave(&self, host: HostId, inbox: &Inbox) {
         let mut arrived = inbox.arrived.lock();
         *arrived = Arrived { closed: true, woken: true, ..Arrived::default() };
@@ -127,7 +128,7 @@ impl Inbox {
         self.wake.notify_one();
     }
 
-    /// Takes a frame, unless the queue is full.
+    /// Queues a received frame, unless the queue is full.
     fn take(&self, from: HostId, lane: Lane, frame: Bytes) -> Sent {
         let queue_bytes_max = match lane {
             Lane::Control => CONTROL_QUEUE_BYTES_MAX,
@@ -155,7 +156,7 @@ impl Arrived {
         self.news.is_empty() && self.queues.values().all(|queue| queue.frames.is_empty())
     }
 
-    /// Dequeues one poll's share from each sender and lane.
+    /// Dequeues the frames for one poll: up to about `BYTES_PER_POLL` from each sender and lane.
     fn portion(&mut self) -> Vec<(HostId, Lane, Bytes)> {
         let mut portion = Vec::new();
         for (&(lane, from), queue) in &mut self.queues {
@@ -341,7 +342,7 @@ mod tests {
     #[test]
     fn a_wake_or_a_frame_ends_the_wait() {
         let (_hub, one, two) = pair();
-        // Each of these waits would outlast the test if nothing ended it.
+        // Each of these waits has a timeout far longer than the test, so the test hangs unless the wait is woken.
         let forever = Duration::from_secs(3_000);
         two.poll(&mut Seen::default());
         two.wake();

@@ -66,7 +66,7 @@ pub enum Sent {
 /// bytes to the polling thread. `poll` and `wait` are for one polling thread.
 pub trait Transport: Send + Sync + 'static {
     /// Sends one frame: the concatenation of `parts`. The frame's checksum covers the first part; the other parts must
-    /// carry checksums of their own, as runs and chunk data do, so that no payload byte is summed twice.
+    /// carry checksums of their own, as runs and chunk data do, so that no payload byte is checksummed twice.
     fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent;
 
     /// Sends the small frames `before` and then `parts`, with one system call if it can. Returns the outcome for
@@ -78,7 +78,8 @@ pub trait Transport: Send + Sync + 'static {
         self.send(to, lane, parts)
     }
 
-    /// Whether a small frame would arrive as soon on the bulk lane as on the control lane, if the transport can tell.
+    /// Whether a small frame would arrive as quickly on the bulk lane as on the control lane, if the transport can
+    /// tell.
     fn is_bulk_clear(&self, _to: HostId) -> bool {
         false
     }
@@ -120,7 +121,8 @@ pub trait Transport: Send + Sync + 'static {
     /// Replaces connections that have hung. The polling thread calls this four times per election timeout. Optional.
     fn check_connections(&self) {}
 
-    /// The memory in the buffers of all connections, if these buffers share a memory limit with the replies to calls.
+    /// The total bytes buffered by all connections, for a transport whose buffers count against the same memory limit
+    /// as the replies to calls. Otherwise zero.
     fn buffered_bytes_in_all(&self) -> usize {
         0
     }
@@ -128,8 +130,9 @@ pub trait Transport: Send + Sync + 'static {
     /// Frees empty buffers. The polling thread calls this after a long idle period. Optional.
     fn shrink(&self) {}
 
-    /// Finalizes `level` if `members` and all hosts in the registry are connected at that level or above. The `lost`
-    /// hosts do not count. Waits for the disk. A transport that cannot reach another build has nothing to do.
+    /// Finalizes `level` if `members` and all hosts in the registry are connected at that level or above. The hosts in
+    /// `lost` are exempt from this check. Blocks until the level is durable. A transport that cannot reach another
+    /// build has nothing to do.
     ///
     /// # Errors
     /// Names the first host that prevents finalization, or the failed write.
@@ -170,14 +173,14 @@ pub trait FrameSink {
         let _ = (host, store, incarnation);
     }
 
-    /// Whether the peer is known to share the local host's history. If not, a serving host takes no gossip from the
-    /// peer.
+    /// Whether the peer is known to be on the same timeline of the same cluster as the local host. If not, a serving
+    /// host ignores the peer's gossip.
     fn shares_history(&self, _host: HostId) -> bool {
         true
     }
 
-    /// Returns a notice for a host whose handshake is refused because of its identity. Such a host gets no frames. The
-    /// notice has at most [`NOTICE_BYTES_MAX`] bytes, and may be empty.
+    /// Returns a *notice*: bytes to include in the refusal of a handshake, when the peer is refused because of its host
+    /// ID or store. Such a host gets no frames. The notice has at most [`NOTICE_BYTES_MAX`] bytes, and may be empty.
     fn notice_for(&mut self, _host: HostId, _store: StoreId) -> Vec<u8> {
         Vec::new()
     }

@@ -2,7 +2,7 @@
 
 pub(crate) use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Ends the current or the next poll.
+/// Wakes the polling thread from its current poll of the sockets, or else from its next poll.
 #[derive(Debug)]
 pub(crate) struct Bell(pub(crate) mio::Waker);
 

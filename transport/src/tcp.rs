@@ -1,9 +1,9 @@
 //! The TCP transport.
 //!
-//! Frames flow in one direction: a host dials each peer once per lane and only sends on that connection. This doubles
-//! the sockets, but simultaneous connects need no tie-break, each side of a lane has one owner, and a restart or
-//! address change invalidates exactly one side's connections. A host that accepts a connection dials back at once, so
-//! that its first reply is not dropped.
+//! Frames flow in one direction: a host dials each peer once per lane, and uses that connection only to send frames.
+//! This doubles the sockets, but simultaneous connects need no tie-break, each side of a lane has one owner, and a
+//! restart or address change invalidates exactly one side's connections. A host that accepts a connection dials back at
+//! once, so that its first reply is not dropped.
 //!
 //! A connection, which may be wrapped in [`tls`], starts with a handshake ([`hello`]), followed by frames ([`frame`]),
 //! whose contents are opaque here. Invalid input closes the connection and is counted; it has no other effect.
@@ -64,11 +64,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use system::System;
 
-/// The send queue limit of a control connection. Acknowledgements that wait behind more bytes than this are useless.
+/// The send queue limit of a control connection. An acknowledgement that is queued behind more bytes than this would
+/// arrive too late to be useful.
 pub const CONTROL_QUEUE_BYTES_MAX: usize = 4 << 20;
-/// The send queue limit of a bulk connection: a few rounds for a briefly slow peer. An empty queue accepts any frame.
+/// The send queue limit of a bulk connection: enough for a few rounds of appends to a peer that is briefly slow. An
+/// empty queue accepts any frame.
 pub const BULK_QUEUE_BYTES_MAX: usize = 32 << 20;
-/// The send queue limit of a snapshot connection. It is small, so that backpressure reaches the snapshot's reader.
+/// The send queue limit of a snapshot connection. It is small, so that backpressure reaches the job that reads the
+/// snapshot.
 pub const SNAPSHOT_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// The first delay after a failed attempt to connect, in milliseconds; it doubles from attempt to attempt.
 pub const RECONNECT_MS_MIN: u64 = 100;
@@ -190,9 +193,10 @@ struct Shared {
     moved: Mutex<Vec<HostId>>,
     /// The attempts to connect that failed in this poll, with the reasons.
     failed_attempts: Mutex<Vec<(HostId, String)>>,
-    /// The notices that came with the failed attempts, each with its sender's store.
+    /// The notices that peers sent when they refused this host's handshakes, each with the refusing peer's host ID and
+    /// store.
     notices: Mutex<Vec<(HostId, StoreId, hello::Notice)>>,
-    /// A sender or the registry wants the polling thread to look after connections.
+    /// Set when a sending thread or the registry needs the polling thread to open, close or redial connections.
     attention: AtomicBool,
     closed: AtomicBool,
     warnings: warnings::Warnings,
@@ -220,7 +224,7 @@ impl Shared {
         self.sockets.wake();
     }
 
-    /// Refuses the sender of a handshake if it is of another cluster, or a stranger on another timeline.
+    /// Refuses the sender of a handshake if it is of another cluster, or is an unknown host on another timeline.
     fn check_affiliation(&self, hello: &hello::Hello) -> Result<(), hello::HelloError> {
         let host = hello.host();
         Ok(self.screen.check(self.config.host_id, host, hello.affiliation(), self.registry.knows(host))?)
@@ -376,7 +380,8 @@ impl Transport for TcpTransport {
         let peers = shared.peers.read();
         if let Some(peer) = peers.by_host.get(&to) {
             let mut outbound = peer.links[lane as usize].lock();
-            // The closed flag is checked under the lane's lock, which `close` takes after setting the flag.
+            // Check the closed flag under the lane's lock. `close` sets the flag and then takes that lock, so nothing
+            // is sent after the lane is closed.
             if !shared.closed.load(SeqCst) {
                 return outbound.send_after(shared, before, parts, len);
             }
@@ -471,8 +476,8 @@ impl Transport for TcpTransport {
     fn close(&self) {
         self.shared.closed.store(true, SeqCst);
         self.shared.sockets.wake();
-        // The wait is bounded, because a sink may call `close` during a poll. That poll then closes the transport
-        // itself.
+        // Wait for the poller's lock only briefly, because a sink may call `close` during a poll, which holds that
+        // lock. That poll then closes the transport itself.
         if let Some(mut poller) = self.poller.try_lock_for(CLOSE_WAIT) {
             poller.close_all(&self.shared);
         }

@@ -34,26 +34,26 @@ use longboat_raft::{DecodeError, RunError};
 /// The version of the layouts in this module, in every body's second byte.
 pub const WIRE_VERSION: u8 = 1;
 
-/// The additions to [`WIRE_VERSION`] that this build understands. A peer is sent only the additions up to the peer's
-/// level.
+/// This build's feature level, which identifies the additions to [`WIRE_VERSION`] that it understands. A peer is sent
+/// only the additions up to the peer's level.
 pub const FEATURE_LEVEL: u32 = 5;
 
 /// The level of release 0.1.4. Every host has finalized at least this level, and so refuses the builds below it.
 pub const FEATURE_LEVEL_MIN: u32 = 4;
 
-/// A [`FrameBuilder`] is full at this many bytes. Large enough that a round is one frame, small enough that the frames
-/// of one connection interleave with those of others at the receiver.
+/// A [`FrameBuilder`] is full at this many bytes. Large enough that a worker's round of messages to a host fits in one
+/// frame, small enough that the frames of one connection interleave with those of others at the receiver.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
 
-/// The size limit of one message. It covers a run with one entry of the largest size, the message's head, and the
-/// preceding runs.
+/// The size limit of one message. It leaves room for a run with one entry of the largest size, the message's head, and
+/// the preceding runs.
 pub const MESSAGE_BYTES_MAX: usize = 20 << 20;
 
 /// The size limit of a frame's body. A builder that is almost full may take one more message of the largest size.
 pub const FRAME_BYTES_LIMIT: usize = FRAME_BYTES_MAX + MESSAGE_BYTES_MAX;
 
 /// Runs with at least this many bytes are sent as separate parts, without a copy. For a smaller run, a copy is cheaper
-/// than two more entries in the socket's vector.
+/// than two more entries in the vectored write.
 pub const RUN_INLINE_BYTES_MAX: usize = 4 << 10;
 
 /// The maximum number of runs in an append. Leaders enforce this limit, because tiny runs reach it before the byte
@@ -119,8 +119,8 @@ const BODY_STATEMENT: u8 = 8;
 /// Bytes before the first record: kind, version, zero (2), length of the records (4), length of the tail (4), zero (4).
 const BODY_HEADER_BYTES: usize = 16;
 
-/// Bytes before a record's own fields: kind, flags, count (2), length after this header (4), group, history, from, to,
-/// term.
+/// The size of a record's header: kind, flags, count (2), length after this header (4), group, history (epoch and
+/// fingerprint), from, to, term.
 const RECORD_HEADER_BYTES: usize = 48;
 
 /// A record of packed commits: kind, zero (3), count of commits (4); then the commits.
@@ -169,7 +169,8 @@ mod flag {
     pub(super) const GRANTED: u8 = 4;
     /// The sender of a heartbeat response cannot accept more entries.
     pub(super) const OVERLOADED: u8 = 1;
-    /// A heartbeat offers delegation, or its response reports it. Builds that do not know this flag ignore it.
+    /// In a heartbeat, offers to let the follower stop its election timer. In a response, reports that the follower has
+    /// done so. Builds that do not know this flag ignore it.
     pub(super) const DELEGATE: u8 = 2;
     /// A read index response carries an index.
     pub(super) const SOME: u8 = 1;

@@ -1,8 +1,9 @@
 //! Archived segments: segments that still had many live entries when they were checkpointed.
 //!
-//! Copying those entries into rows would cost several times the original journal write. The file is kept read-only
-//! instead, and the key-value store holds one *reference* per group, pointing into the footer's frame list. References
-//! are created, moved and deleted like rows, so the same rules for visibility, removal, compaction and crashes apply.
+//! Copying those entries into rows would cost several times the original journal write. The segment's file is kept
+//! read-only instead. For each group, the key-value store has one *reference*, which points to the group's frames in
+//! the list in the segment's footer. References are created, moved and deleted like rows, so the same rules for
+//! visibility, removal, compaction and crashes apply.
 //!
 //! Invariants:
 //! - An archived segment has its own row from the batch that advances the checkpoint past it until the batch that
@@ -23,8 +24,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Archived files kept open. Many systems allow a process about a thousand descriptors in total, and a follower that is
-/// catching up needs only one file at a time.
+/// The most archived segment files that are kept open. Many systems allow a process about a thousand descriptors in
+/// total, and a follower that is catching up needs only one file at a time.
 const OPEN_FILES_MAX: usize = 64;
 
 /// The archived segments by use number.
@@ -132,9 +133,10 @@ impl Archive {
     /// Returns a segment whose live entries are worth copying into rows.
     ///
     /// The segment must be `worth` copying, which normally means that less than a quarter of it is live. The archive
-    /// must also have more than `dead_bytes_max` of garbage: logs are compacted oldest first, so most segments empty
-    /// themselves in time. The archive is thus bounded by `dead_bytes_max` plus four times its live bytes, plus corrupt
-    /// segments. Corrupt segments are not counted here, so they do not force other segments to be copied.
+    /// must also have more than `dead_bytes_max` of garbage: logs are compacted oldest first, so most segments
+    /// eventually lose all their live entries without any copying. The archive is thus bounded by `dead_bytes_max` plus
+    /// four times its live bytes, plus corrupt segments. Corrupt segments are not counted here, so they do not force
+    /// other segments to be copied.
     pub(crate) fn gc_candidate(
         &self,
         dead_bytes_max: u64,
@@ -156,7 +158,7 @@ pub(crate) fn is_sparse(live_bytes: u64, segment: &Segment) -> bool {
     live_bytes < segment.file.capacity / 4
 }
 
-/// A batch of row changes and the bytes it releases from archived segments.
+/// A batch of row changes, and the amount by which that batch reduces each archived segment's live bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) batch: KvBatch,
@@ -208,12 +210,13 @@ pub(crate) fn put_row(segment: &Segment, live_bytes: u64, batch: &mut KvBatch) {
     batch.put(Table::State, archived_key(segment.use_number), row.encode());
 }
 
-/// Returns the files of unreferenced archived segments to the journal.
+/// Puts the files of unreferenced archived segments back into the journal's pool of free files.
 pub(crate) fn free_dead(shared: &Shared) -> KvResult<()> {
     if !shared.archive.has_dead() {
         return Ok(());
     }
-    // Without the flush, a crash could bring the references back.
+    // Flush before the files are reused. Otherwise a crash could restore the deleted references, which would then point
+    // into overwritten files.
     shared.kv.flush()?;
     let dead = shared.archive.take_dead();
     sometimes!("archived-segments-freed");
@@ -241,7 +244,8 @@ pub(crate) fn load(kv: &dyn Kv) -> Result<Vec<(u64, ArchivedRow)>, OpenError> {
     }
 }
 
-/// Loads an archived segment's footer header and incarnations. The frame list is verified on first read.
+/// Loads an archived segment's footer header and its list of the store incarnations that wrote the segment. The frame
+/// list is verified on first read.
 pub(crate) fn open(segment: Segment, row: &ArchivedRow) -> Result<Segment, OpenError> {
     let mut front = [0; FOOTER_HEADER_BYTES];
     let damaged = |why: &str| {
@@ -259,7 +263,8 @@ pub(crate) fn open(segment: Segment, row: &ArchivedRow) -> Result<Segment, OpenE
     }
     let incarnations = footer.incarnations as usize * FOOTER_ITEM_BYTES;
     let mut bytes = vec![0; incarnations];
-    // If an incarnation is unreadable here, reads of its frames report corruption.
+    // If an item of the incarnation list is unreadable, later reads of the frames that this incarnation wrote report
+    // corruption.
     segment.file.read_lossy(&mut bytes, row.footer_offset + footer.length - incarnations as u64, &mut lost)?;
     for item in bytes.as_chunks().0.iter().map(FooterIncarnation::decode) {
         segment.begin_incarnation(item.offset.into(), item.incarnation);

@@ -30,7 +30,7 @@ pub(crate) struct RowGarbage {
     table_bytes: AtomicU64,
     /// Bytes of rows deleted since the last measurement.
     deleted_bytes: AtomicU64,
-    /// The free space that a postponed compaction needs. Zero until the first measurement.
+    /// The free space that a postponed compaction needs. Zero until the log table's garbage is first measured.
     postponed: Mutex<Option<u64>>,
 }
 
@@ -44,8 +44,8 @@ impl RowGarbage {
     }
 
     /// Whether to copy `live_bytes` into rows in order to free a file of `file_bytes`. Unless the copy frees nearly the
-    /// whole file, `allowance` must also cover a compaction of the log table. That compaction could otherwise fill the
-    /// disk.
+    /// whole file, the available space `allowance` must also be enough for a compaction of the log table. That
+    /// compaction could otherwise fill the disk.
     pub(crate) fn may_copy(&self, live_bytes: u64, file_bytes: u64, allowance: u64) -> bool {
         let compaction_bytes = self.table_bytes.load(Ordering::Relaxed).min(COMPACTION_BYTES_MAX);
         live_bytes + if live_bytes <= file_bytes / AMPLIFICATION_MAX { 0 } else { compaction_bytes } <= allowance

@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Groups whose rows are looked at in one batch.
+/// The most groups whose obsolete rows are deleted in one batch.
 const GROUPS_PER_BATCH: usize = 64;
 
 /// Rows can be larger than the frame that they came from. They may take twice the frame's length plus this many bytes.
@@ -32,7 +32,7 @@ const FRAME_SLACK_BYTES: usize = 4096;
 enum Stage {
     /// Delete dead rows.
     Dead,
-    /// Choose a segment that is nearly empty.
+    /// Choose an archived segment that has few live entries.
     Choose,
     /// Copy the segment's live entries, resuming at this group and index.
     Move { segment: Arc<Segment>, footer: Bytes, group: u32, from: Index },
@@ -101,7 +101,8 @@ impl Gc {
                         }
                         Moved::All => moved += FOOTER_ITEM_BYTES,
                         Moved::Damaged(group, why) => {
-                            // Readers of these entries get the error. Other groups must not be affected.
+                            // Skip the unreadable entries instead of failing the job, so that other groups are
+                            // unaffected. Whoever reads these entries later gets the error.
                             tracing::warn!(%group, why, "cannot copy entries out of an archived segment; leaving them in place");
                             moved += ROW_BYTES;
                         }
@@ -152,13 +153,14 @@ impl Gc {
             let mut folded = load(shared, *id)?;
             let before = folded.rows;
             let kept_after = match shared.index.read().group(*id) {
-                // After a reset, all rows are dead until a checkpoint has passed the reset and deleted them.
+                // After a group's log is reset, all its rows are obsolete until a checkpoint has processed the reset
+                // and deleted them.
                 Some(g) if !g.checkpointed.is_zero() => g.start.min(before.to),
                 _ => before.to,
             };
             drop_rows(shared, *id, &mut folded.rows, kept_after, &mut self.changes)?;
             if folded.rows != before {
-                // The state stays at the same checkpoint; only the row range changes.
+                // Rewrite the group's row with the same checkpointed Raft state. Only its range of log rows changes.
                 self.changes.batch.put(Table::State, group_key(*id), group_row(&folded.state, folded.rows));
             }
         }
@@ -178,7 +180,8 @@ impl Gc {
         at: u32,
         from: Index,
     ) -> Result<Moved, Failed> {
-        // The previous call's batch has moved the reference.
+        // The previous call's batch has changed the reference, but may have been deferred. Apply that batch before
+        // reading the reference.
         shared.kv.catch_up()?;
         let Some((group, first, reference)) = reference(shared, segment, footer, at, from)? else {
             return Ok(Moved::All);
@@ -236,7 +239,8 @@ fn skip_segment(shared: &Shared, segment: &Segment, why: &str) {
     shared.archive.set_damaged(segment.use_number);
 }
 
-/// The archive may normally hold garbage up to half of the journal's size limit.
+/// Returns an archived segment whose live entries should be copied into rows. Normally there is none until the
+/// archive's garbage exceeds half of the journal's size limit.
 fn candidate(shared: &Shared, urgency: Urgency) -> Option<Arc<Segment>> {
     if urgency == Urgency::Normal {
         return shared.archive.gc_candidate(shared.journal_bytes_max / 2, is_sparse);
@@ -266,7 +270,8 @@ fn reference(
     let mut list = items(segment, footer, item.at, item.count);
     let Some(frame) = list.next() else { return Ok(None) };
     let last = list.next_back().unwrap_or(frame);
-    // A row may be larger than the same entries in a frame, by some headers.
+    // An upper bound on the bytes of the rows that were copied from the last frame. Rows have extra headers, so they
+    // may be larger than that frame.
     let passed_max = 2 * last.length as usize + FRAME_SLACK_BYTES;
     let mut passed = 0;
     let mut found = None;
@@ -311,12 +316,13 @@ pub(crate) fn drop_rows(
     shared.kv.scan(Table::Log, &log_key(group, rows.from), &mut |key, value| match take_log_key(key) {
         Some((g, first)) if g == group && first <= rows.to => {
             found.push((first, Reference::decode(value)));
-            // A row ends where the next row begins.
+            // Also read the first row that starts after `kept_after`, because its key shows where the previous row
+            // ends.
             first <= kept_after
         }
         _ => false,
     })?;
-    // The range must cover retained entries even if their rows were lost to corruption.
+    // The group's range of rows must still include the retained entries, even if their rows were lost to corruption.
     let mut from = (kept_after < rows.to).then(|| kept_after.next());
     for (i, &(first, reference)) in found.iter().enumerate() {
         let before_next = || found.get(i + 1).map_or(rows.to, |(next, _)| next.prev());

@@ -1,7 +1,8 @@
 //! Chooses the segments of a checkpoint pass, and reports the groups whose uncommitted entries pin them.
 //!
-//! A pass costs a flush and a row for each of its groups, however many segments it has. A late pass therefore takes the
-//! whole backlog, and reports the pinning groups of all its segments together.
+//! A pass costs a flush and a row for each of its groups, however many segments it has. A pass that starts late
+//! therefore processes the whole backlog of segments, and reports together all groups that have uncommitted entries in
+//! those segments.
 //!
 //! Invariant: the chosen segments are the journal's oldest, and none of them holds an uncommitted entry.
 
@@ -15,9 +16,10 @@ use longboat_raft::GroupId;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The most segments that a backlog adds to a pass. The merge visits every segment once per group.
+/// The most extra segments that a pass processes when checkpoints have fallen behind. The merge visits every segment
+/// once per group.
 const BACKLOG_SEGMENTS_MAX: usize = 1024;
-/// A pass takes no more segments once its footers use this many bytes of memory. That is enough for 800,000 groups.
+/// A pass chooses no more segments once its footers use this many bytes of memory. That is enough for 800,000 groups.
 const FOOTER_BYTES_MAX: usize = 64 << 20;
 
 /// The state of a pass while it chooses its segments.
@@ -28,7 +30,7 @@ pub(super) struct Plan {
     wanted: VecDeque<Arc<Segment>>,
     chosen: Vec<Source>,
     footer_bytes: usize,
-    /// The bytes of entries that may still be copied.
+    /// The bytes of entries that this pass may still copy into rows, given the free disk space.
     allowance: u64,
 }
 
@@ -38,13 +40,15 @@ impl Plan {
             Urgency::Normal => u64::MAX,
             _ => shared.allowance().unwrap_or(0),
         };
-        // On a full disk, each small pass frees the space for the next pass.
+        // On a nearly full disk, ignore the backlog and keep the pass small: each pass frees the space that the next
+        // pass needs.
         let backlog = if urgency == Urgency::LowSpace { 0 } else { backlog(shared).min(BACKLOG_SEGMENTS_MAX) };
         let wanted = sealed(shared).into_iter().take(shared.checkpoint_segments.saturating_add(backlog)).collect();
         Self { urgency, wanted, chosen: Vec::new(), footer_bytes: 0, allowance }
     }
 
-    /// Reads about `budget` bytes of footers. When finished, returns the wanted segments up to the first pinned one.
+    /// Reads about `budget` bytes of footers. When finished, returns the chosen segments, which end before the first
+    /// segment that has uncommitted entries.
     pub(super) fn step(&mut self, shared: &Shared, budget: usize) -> Result<Option<Vec<Source>>, Failed> {
         let mut used = 0;
         while self.footer_bytes < FOOTER_BYTES_MAX
@@ -71,8 +75,9 @@ impl Plan {
         Ok(Some(std::mem::take(&mut self.chosen)))
     }
 
-    /// Reports the groups that pin the oldest segment. Normally, also reports the groups that pin the other wanted
-    /// segments. With many groups, the rewritten log tails are then durable before the pass has read the later footers.
+    /// Reports to the host the groups that pin the oldest segment with uncommitted entries, so that the host rewrites
+    /// those entries. Normally, also reports the groups that pin the other wanted segments. With many groups, the
+    /// rewritten log tails are then durable before the pass has read the later footers.
     fn report(&self, shared: &Shared, oldest: &Segment, pinned: &[GroupId]) {
         let mut unreported = Vec::new();
         if is_behind(shared) && self.urgency != Urgency::LowSpace {
@@ -109,8 +114,8 @@ fn backlog(shared: &Shared) -> usize {
     late.count()
 }
 
-/// The groups with uncommitted entries in the segments up to `through`. The result may miss groups while slots are
-/// renumbered.
+/// The groups with uncommitted entries in the segments up to `through`. The result may miss groups if the groups' slots
+/// in the index are renumbered during the scan.
 fn pinning(shared: &Shared, through: u64) -> Vec<GroupId> {
     let mut pinning = Vec::new();
     for chunk in 0.. {

@@ -9,7 +9,8 @@ use longboat_io::{Job, JobState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Runs checkpoint jobs until the segments that were sealed at the time of the request are reclaimed or pinned.
+/// Runs checkpoint jobs until the segments that were sealed at the time of the request are freed, or turn out to be
+/// pinned by uncommitted entries.
 pub(crate) struct Reclaimer {
     shared: Arc<Shared>,
     /// The use number of the active segment at the time of the request.
@@ -38,7 +39,8 @@ impl Reclaim for Reclaimer {
         }
         let urgency = shared.urgency().max(Urgency::Requested);
         let Some(job) = CheckpointJob::start(shared, urgency, true) else { return Ok(JobState::Blocked) };
-        // A pinned segment is checkpointed in the background once its groups have rewritten their tails.
+        // Record the request, so that a segment with uncommitted entries is checkpointed later in the background, once
+        // its groups have rewritten those entries to a newer segment.
         shared.reclaim_before.fetch_max(self.active, Ordering::Relaxed);
         let oldest = shared.index.read().segments.front().map(|s| s.use_number);
         let collect = self.oldest.is_none() && Gc::is_due(shared, urgency);

@@ -1,6 +1,7 @@
 //! A segment in a checkpoint pass: the segment's live data, and a cursor over the groups in its footer.
 //!
-//! The footer's list of frames is summed up once and dropped, so a pass holds memory per group and not per frame.
+//! The footer's list of frames is reduced to a byte total per group and then dropped, so a pass uses memory per group
+//! and not per frame.
 
 use crate::checkpoint::{Failed, GROUPS_AT_ONCE, gc};
 use crate::index::Span;
@@ -26,7 +27,7 @@ pub(super) struct Source {
     /// when the footer was read.
     groups: Vec<(GroupId, u64)>,
     summaries: Vec<u8>,
-    /// The number of group summaries taken so far, and their total size in bytes.
+    /// The number of group summaries that `take_summary` has consumed so far, and their total size in bytes.
     taken: usize,
     taken_bytes: usize,
 }
@@ -104,8 +105,8 @@ impl Source {
         Ok(bytes)
     }
 
-    /// Reads about `bytes` of a span from `next` on. Returns `None` at the span's end, or if the rest must stay in
-    /// place.
+    /// Reads about `bytes` of a span from `next` on. Returns `None` at the span's end, or if the remaining entries must
+    /// stay in the segment, because it is to be archived or they are unreadable.
     pub(super) fn read(&self, group: GroupId, span: &Span, next: Index, bytes: usize) -> Option<Vec<Run>> {
         if self.keep || next > span.hi {
             return None;
@@ -113,7 +114,8 @@ impl Source {
         let mut part = Gather { group, next, hi: span.hi, bytes_left: bytes.max(1), runs: Vec::new() };
         let read = read_footer(&self.segment, span, &mut part);
         if read.is_err() || part.next == next {
-            // Readers of these entries get the error. Other groups must not be affected.
+            // Leave the unreadable entries in the segment instead of failing the pass, so that other groups are
+            // unaffected. Whoever reads these entries later gets the error.
             tracing::warn!(%group, from = %next, error = ?read.err(), "checkpoint cannot read log entries; archiving their segment");
             return None;
         }

@@ -1,10 +1,11 @@
 //! A compressed arena that holds the finished parts of group summaries until the footer is written.
 //!
-//! In a new store most groups have their bootstrap record here: about 200 bytes, similar between groups and not read
-//! before the footer. Compressing them in blocks keeps the memory cost of a quiesced group low. Each item links to the
-//! previous item of its group.
+//! In a new store the arena contains the bootstrap record of most groups: about 200 bytes, similar between groups and
+//! not read before the footer. Compressing them in blocks keeps the memory cost of a quiesced group low. Each item
+//! links to the previous item of its group.
 //!
-//! Invariant: a chain returns exactly the items pushed to it, in order. The bytes are opaque to this module.
+//! Invariant: a chain (one group's linked list of items) returns exactly the items pushed to it, in order. The bytes
+//! are opaque to this module.
 
 use lz4_flex::block::{compress, decompress};
 

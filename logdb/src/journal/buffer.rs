@@ -10,14 +10,14 @@ use longboat_io::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
 /// span few pages, and a mostly idle host should not hold megabytes for them.
 const LARGE_BYTES: usize = 128 << 10;
 
-/// The buffer for one journal write, which is reused for the next write.
+/// A reusable buffer for the data of one journal write.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuffer {
     /// Grows to the largest write so far. Not cleared between writes.
     bytes: Vec<u8>,
     /// Alignment padding at the front.
     skipped: usize,
-    /// Bytes of the write.
+    /// The length of the current write, in bytes.
     len: usize,
 }
 
@@ -35,7 +35,7 @@ impl WriteBuffer {
         &mut self.bytes[self.skipped..self.skipped + len]
     }
 
-    /// Only the first `len` bytes are to be written.
+    /// Shortens the current write to its first `len` bytes.
     pub(crate) fn truncate(&mut self, len: usize) {
         assert!(len <= self.len, "cannot truncate to {len} bytes: the buffer holds {}", self.len);
         self.len = len;

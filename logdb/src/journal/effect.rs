@@ -2,7 +2,8 @@
 //!
 //! A checkpoint needs the effects of a segment's frames but not their payloads, so it can read the footer alone.
 //!
-//! Invariant: applying a joined effect equals applying its parts in order.
+//! Invariant: when consecutive effects are joined into one, applying the result equals applying the original effects in
+//! order.
 //!
 //! Layout in a footer, little-endian: flags (4: truncation 1, compaction 2, last of its group 4), span count (4),
 //! metadata record length (4), zero (4), term (8), vote (8), commit (8); if flagged, the truncation index (8) and the
@@ -20,7 +21,7 @@ use smallvec::SmallVec;
 
 /// The size of an encoded effect's fixed part. It is no larger than the fixed part of a frame.
 const FIXED_BYTES: usize = 40;
-/// Bytes of a span.
+/// The encoded size of a `TermSpan`, in bytes.
 pub(crate) const SPAN_BYTES: usize = 24;
 const CUT: u32 = 1;
 const COMPACT: u32 = 2;
@@ -41,15 +42,15 @@ pub(crate) struct Effect {
     pub(crate) hard_state: HardState,
     pub(crate) cut_tail: Option<Index>,
     pub(crate) compact_to: Option<LogPos>,
-    /// Boxed, because few effects have one.
+    /// The metadata record. Boxed, because few effects have one.
     pub(crate) record: Option<Box<Record>>,
-    /// Contiguous. Adjacent spans have different terms.
+    /// The appended entries, as contiguous spans. Adjacent spans have different terms.
     pub(crate) spans: SmallVec<TermSpan, 1>,
 }
 
 impl Effect {
-    /// Whether the next effect can be joined to this one. Records and truncations prevent that: they would apply to a
-    /// different state, and a frame with a record may be ignored as a whole.
+    /// Whether the next effect can be merged into this one. Metadata records and truncations prevent that: they would
+    /// apply to a different state, and a frame with a record may be ignored as a whole.
     ///
     /// Appends may be reordered before a compaction, which only removes a prefix of the entries that already existed.
     /// The furthest of several compactions subsumes the others.
@@ -57,7 +58,7 @@ impl Effect {
         !(self.record.is_some() || record || cut)
     }
 
-    /// Joins an effect that [`Effect::takes`] accepted.
+    /// Merges the next effect into this one. [`Effect::takes`] must have returned true for the next effect.
     fn join(&mut self, hard_state: HardState, spans: impl Iterator<Item = TermSpan>, compact_to: Option<LogPos>) {
         self.hard_state = hard_state;
         spans.for_each(|span| append(&mut self.spans, span));
@@ -191,16 +192,16 @@ impl From<&Frame> for Effect {
 /// The combined effects of one group's frames in a segment.
 #[derive(Debug)]
 struct Summary {
-    /// Finished effects, encoded, oldest first.
+    /// The group's earlier effects, into which nothing more can be merged. They are encoded in the arena, oldest first.
     closed: Chain,
     last: Open,
 }
 
-/// A group's last effect, to which its next effect may be joined. Every group has such an effect, so the usual kinds
+/// A group's last effect, into which its next effect may be merged. Every group has such an effect, so the usual kinds
 /// are stored compactly.
 #[derive(Clone, Debug)]
 enum Open {
-    /// The last effect has a record, and is finished.
+    /// The last effect has a metadata record, so nothing can be merged into it. It is already encoded in the arena.
     None,
     HardState(HardState),
     Append(HardState, TermSpan),
@@ -257,8 +258,8 @@ impl Summary {
             arena.push(&mut self.closed, |out| last.encode(false, out));
         }
         if next.record.is_some() {
-            // Nothing can be joined to an effect with a record, and a decoded membership takes most of a kilobyte. So
-            // encode the effect now.
+            // Nothing can be merged into an effect with a metadata record, and a decoded membership takes most of a
+            // kilobyte. So encode the effect now.
             return arena.push(&mut self.closed, |out| next.encode(false, out));
         }
         let bytes = next.encoded_len();
@@ -285,13 +286,14 @@ impl Summary {
         let newest = closed.copy(self.closed, out);
         match self.last.clone().into_effect() {
             Some(last) => last.encode(true, out),
-            // An effect begins with the low byte of its flags.
+            // Mark the newest encoded effect as the group's last. Its first byte is the low byte of its flags.
             None => out[newest] |= LAST as u8,
         }
     }
 }
 
-/// The summaries of the active segment, by index slot. A group without frames in that segment takes four bytes.
+/// Each group's summary of its frames in the active segment, by the group's slot in the log index. A group without
+/// frames in that segment takes four bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Summaries {
     /// For each slot, its position in `all` plus one; zero for none.
@@ -407,7 +409,8 @@ mod tests {
         }
     }
 
-    /// One group's history: appends over several terms, truncations, compactions, a leader's snapshot, a removal.
+    /// The successive effects on one group: appends over several terms, truncations, compactions, a leader's snapshot,
+    /// a removal.
     fn life() -> Vec<Effect> {
         let meta = SnapshotMeta { pos: pos(4, 40), ..SnapshotMeta::default() };
         let snapshot = Record::Snapshot(SnapshotRecord { meta, bytes: 1, resets_log: true });
@@ -429,7 +432,7 @@ mod tests {
     #[test]
     fn joined_effects_come_to_the_same_as_one_by_one() {
         let life = life();
-        // Try every part of the history as the contents of a segment.
+        // Try every contiguous part of this sequence of effects as the contents of a segment.
         for from in 0..life.len() {
             for to in from + 1..=life.len() {
                 let mut folded = Folded::new(GroupId(1));

@@ -10,7 +10,7 @@ use longboat_raft::crc::crc32c;
 use longboat_raft::{GroupId, HostId, Index, StoreId};
 
 /// Records and footers start on a multiple of this many bytes and are padded to it, so that no write touches a block
-/// that holds durable bytes.
+/// that already contains durable data.
 pub(crate) const BLOCK: u64 = 4096;
 /// The version of everything under the journal's directory.
 pub(crate) const JOURNAL_VERSION: u32 = 3;
@@ -22,7 +22,7 @@ pub(crate) const RECORD_HEADER_BYTES: usize = 64;
 pub(crate) const DIRECTORY_ITEM_BYTES: usize = 16;
 /// Bytes of a footer's header.
 pub(crate) const FOOTER_HEADER_BYTES: usize = 64;
-/// Bytes of one group, and of one frame, in a footer.
+/// The size of one group item, and of one frame item, in a footer, in bytes.
 pub(crate) const FOOTER_ITEM_BYTES: usize = 16;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"LONGBJNL";
@@ -63,14 +63,14 @@ pub(crate) struct SegmentHeader {
     pub(crate) host: HostId,
     /// The sequence number of this use of a segment file. A later use of any file has a larger number.
     pub(crate) use_number: u64,
-    /// Drawn at random for this use.
+    /// The ID of this use of the file, drawn at random. It seeds the segment's checksums.
     pub(crate) use_id: u64,
     /// The sequence number of the first record that the segment may hold.
     pub(crate) first_seq: u64,
 }
 
 impl SegmentHeader {
-    /// The checksum seed for record and footer headers in this use.
+    /// The checksum seed for record and footer headers in this use of the segment file.
     pub(crate) fn seed(&self) -> u32 {
         crc(0, &self.use_id.to_le_bytes())
     }
@@ -119,7 +119,7 @@ impl SegmentHeader {
     }
 }
 
-/// The header of a record, which holds one host-wide write.
+/// The header of a record, which is one journal write with updates from any of the host's groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) seq: u64,
@@ -127,7 +127,7 @@ pub(crate) struct RecordHeader {
     pub(crate) length: u64,
     pub(crate) frames: u32,
     pub(crate) directory_crc: u32,
-    /// The incarnation that wrote the record.
+    /// The ID of the store incarnation (one opening of the store) that wrote the record.
     pub(crate) incarnation: u64,
 }
 
@@ -182,7 +182,7 @@ impl DirectoryItem {
 /// The header of a footer. A footer means that the segment is full and all its records are durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FooterHeader {
-    /// The last record of the segment.
+    /// The sequence number of the segment's last record.
     pub(crate) last_seq: u64,
     /// Header and body, in bytes, without the padding.
     pub(crate) length: u64,
@@ -191,9 +191,9 @@ pub(crate) struct FooterHeader {
     pub(crate) groups: u32,
     pub(crate) frames: u32,
     pub(crate) body_crc: u32,
-    /// The incarnation that wrote the footer.
+    /// The ID of the store incarnation (one opening of the store) that wrote the footer.
     pub(crate) incarnation: u64,
-    /// How many incarnations have records in the segment.
+    /// The number of store incarnations (openings of the store) that wrote records to the segment.
     pub(crate) incarnations: u32,
     /// Size of the group summaries.
     pub(crate) summary_bytes: u32,
@@ -251,7 +251,7 @@ impl FooterHeader {
 pub(crate) type FooterItem = [u8; FOOTER_ITEM_BYTES];
 const _: () = assert!(FOOTER_ITEM_BYTES == DIRECTORY_ITEM_BYTES);
 
-/// A group in a footer: its items in the footer's list of frames.
+/// A footer's item for one group: the position and length of the group's part of the footer's frame list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FooterGroup {
     pub(crate) group: GroupId,
@@ -291,7 +291,7 @@ impl FrameAt {
     }
 }
 
-/// The offset at which an incarnation's records start in a segment.
+/// The offset at which the records of one store incarnation (one opening of the store) start in a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FooterIncarnation {
     pub(crate) incarnation: u64,

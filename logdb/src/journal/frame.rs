@@ -39,7 +39,7 @@ pub(crate) enum FrameFault {
     /// A checksum is wrong or cannot be computed: the frame is torn or corrupt.
     #[error("{0}")]
     Corrupt(&'static str),
-    /// The checksums are valid, but this build does not support the contents. Never a torn tail.
+    /// The checksums are valid, but this build does not support the contents. A torn write never causes this fault.
     #[error("{0}")]
     Unsupported(&'static str),
 }
@@ -76,7 +76,8 @@ pub(crate) fn front_len(update: &Update) -> usize {
     len + update.record.as_deref().map_or(0, record_len)
 }
 
-/// Metadata records are rare, so encoding a record twice costs less than keeping its bytes.
+/// The padded size of a metadata record, found by encoding it. Such records are rare, so encoding a record twice costs
+/// less than keeping its bytes.
 #[cold]
 #[inline(never)]
 fn record_len(record: &Record) -> usize {
@@ -93,7 +94,8 @@ pub(crate) fn encode(update: &Update, seed: u32, out: &mut [u8]) {
     let flags = flags.iter().map(|(set, flag)| if *set { *flag } else { 0 }).sum::<u32>();
     let HardState { term, vote, commit } = update.hard_state;
     let start = u64::from(seed) | u64::from(flags) << 32;
-    // Store word by word, in place: the checksum loads words and would stall on wider copies.
+    // Write the header in place, one 8-byte word at a time. The checksum reads those words next, and wider writes would
+    // stall the CPU.
     let fields = [start, update.group.0, term.0, vote.0, commit.0, update.runs.len() as u64];
     for (place, field) in out[..FRAME_HEADER_BYTES].as_chunks_mut::<8>().0.iter_mut().zip(fields) {
         *place = field.to_le_bytes();
@@ -198,7 +200,7 @@ impl Frame {
     }
 }
 
-/// The length of a run in bytes, by its header.
+/// A run's total encoded length in bytes, computed from its header.
 pub(crate) fn run_length(head: &[u8]) -> u64 {
     let entries = u64::from((&head[4..]).get_u32_le());
     let mut b = &head[40..];
@@ -279,7 +281,7 @@ mod tests {
         }
     }
 
-    /// Encodes into a dirty buffer.
+    /// Encodes an update into a buffer that is filled with nonzero garbage.
     fn encoded(update: &Update, seed: u32) -> Vec<u8> {
         let mut bytes = vec![0xaa; front_len(update) + runs_len(update)];
         encode(update, seed, &mut bytes);

@@ -1,4 +1,5 @@
-//! Makes the journal's overwrites need no new space on a copy-on-write file system, or warns that they do.
+//! Turns off copy-on-write for the journal's files, so that overwriting them needs no new disk space. Warns if that
+//! fails.
 //!
 //! Segments are allocated in advance, so that a full disk cannot fail a write. That holds only if the segments are
 //! overwritten in place. btrfs can enable in-place writes for a directory's future files, but not for a file with
@@ -11,12 +12,13 @@ use longboat_io::SharedDisk;
 use std::io;
 use std::path::Path;
 
-/// The name of an unfinished copy. Every release ignores it.
+/// The file name of an unfinished copy of a segment. Every release of Longboat ignores a file with this name.
 const COPY: &str = ".segment.tmp";
 /// Bytes that are copied at once.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Converts the journal in `dir`, none of whose files may be open. The caller must then sync the directory.
+/// Turns off copy-on-write for the journal in `dir`. None of the journal's files may be open. The caller must then sync
+/// the directory.
 pub(crate) fn prepare(disk: &SharedDisk, dir: &Path) {
     if let Err(error) = convert(disk, dir) {
         tracing::warn!(

@@ -13,26 +13,28 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-/// Free files to keep ready, even above the journal's limit. Creating a file takes longer than writing several
-/// megabytes, so the writer should never have to create one. On a full disk these files are the reserve for votes,
-/// compactions and other essential writes. While space is low, only one file is kept.
+/// The number of free segment files to keep ready, even above the journal's limit. Creating a file takes longer than
+/// writing several megabytes, so the writer should never have to create one. On a full disk these files are the reserve
+/// for votes, compactions and other essential writes. While space is low, only one file is kept.
 const FREE_FILES_READY: usize = 2;
 
 /// Files are not zero-filled while the average record is larger than this. Filling doubles the bytes written. From
-/// about this record size on, the extra bytes take as long as committing a write to reserved blocks.
+/// about this record size on, the extra bytes take as long as the file system's metadata commit after a write to blocks
+/// that were reserved but never written.
 const UNFILLED_RECORD_BYTES: u64 = 64 << 10;
 
-/// Polls for background work to skip after a file could not be created or deleted: about a second on a host that is
-/// busy or lacks a file.
+/// The number of the host's polls for background work that are skipped after a file could not be created or deleted.
+/// They take about a second on a host that is busy or lacks a free file.
 const POLLS_UNTIL_PREPARE: u32 = 100;
 
-/// Descriptors set aside for new files: enough for a journal with the default settings to reach its limit.
+/// The number of file descriptors reserved for new segment files: enough for a journal with the default settings to
+/// reach its limit.
 const RESERVED_DESCRIPTORS: usize = 24;
 
 /// The minimum and maximum number of bytes that one job zero-fills. The minimum is lower if segments are small.
 const FILL_BYTES_MIN: u64 = 256 << 10;
 const FILL_BYTES_MAX: u64 = 1 << 20;
-/// The writer counts as idle after this many polls without a record.
+/// The writer counts as idle after this many polls for background work during which no record was written.
 const IDLE_POLLS: u32 = 5;
 
 /// The journal's free files and its disk usage.
@@ -53,7 +55,8 @@ pub(crate) struct FilePool {
     space_low: AtomicBool,
     /// Moving average of the record size.
     record_bytes: AtomicU64,
-    /// The bytes of records written that zero-filling has not yet matched.
+    /// The bytes of records written since zero-filling was last scheduled. This amount sets how much the next job
+    /// fills.
     written_bytes: AtomicU64,
     /// Counts down until the writer is idle. Each record restarts the countdown.
     polls_until_idle: Countdown,
@@ -64,7 +67,7 @@ pub(crate) struct FilePool {
 pub(crate) struct Files {
     /// The files that are not in use, oldest first.
     pub(crate) free: Vec<Arc<SegmentFile>>,
-    /// Files taken off the free list for zero-filling.
+    /// The number of files that are temporarily off the free list because they are being zero-filled.
     pub(crate) filling: usize,
     pub(crate) next_number: u64,
     /// Total size of used and free files, excluding archived ones.
@@ -106,12 +109,12 @@ impl FilePool {
         (bytes <= self.segment_bytes / 2 && self.free_count() > 0) || self.has_space_for(bytes + self.segment_bytes)
     }
 
-    /// Whether files of this size would leave space for a checkpoint.
+    /// Whether creating files of this total size would leave enough disk space for a checkpoint.
     fn has_space_for(&self, bytes: u64) -> bool {
         self.disk.free_bytes(&self.journal_dir).unwrap_or(u64::MAX) >= bytes + self.segment_bytes / 4
     }
 
-    /// Runs `open`, with reserved descriptors if the process has no others.
+    /// Runs `open`, which opens a file. Uses the reserved file descriptors if the process has run out.
     pub(crate) fn with_descriptors<T>(&self, open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         self.descriptors.open(&*self.disk, open)
     }
@@ -147,7 +150,8 @@ impl FilePool {
         if !self.polls_until_prepare.is_over() || !self.wants_file() {
             return;
         }
-        // Even a failed allocation takes all free space for a moment, which would fail a concurrent flush.
+        // Even a failed allocation occupies all free disk space for a moment, which would fail a concurrent flush of
+        // the key-value store.
         let created = match self.is_space_low() && !self.has_space_for(self.segment_bytes) {
             true => Err(io::ErrorKind::StorageFull.into()),
             false => self.create_file(self.files.lock(), self.segment_bytes),
@@ -167,7 +171,8 @@ impl FilePool {
         }
     }
 
-    /// Counts one poll. Returns false during the backoff after a failed attempt.
+    /// Counts one poll for background work. Returns false during the backoff after a failed attempt to create or delete
+    /// a file.
     pub(crate) fn may_prepare(&self) -> bool {
         self.polls_until_prepare.tick()
     }
@@ -184,7 +189,8 @@ impl FilePool {
         files.free.is_empty() || files.free.len() + files.filling < wanted
     }
 
-    /// Accounts for a new file, then creates it without the lock, so that taking a free file never waits for the disk.
+    /// Adds a new file to the journal's total size, then creates the file without holding the lock, so that taking a
+    /// free file never waits for the disk.
     fn create_file(&self, mut files: MutexGuard<'_, Files>, capacity: u64) -> io::Result<SegmentFile> {
         let number = files.next_number;
         files.next_number += 1;
@@ -212,8 +218,9 @@ impl FilePool {
         self.polls_until_idle.set(IDLE_POLLS);
     }
 
-    /// Counts one poll, and returns the number of bytes to zero-fill now. That is a quarter more than the writer has
-    /// written, once the amount is worth a job. If the writer is idle, it is the maximum.
+    /// Counts one poll for background work, and returns the number of bytes to zero-fill now. That is a quarter more
+    /// than the writer has written, or zero while that amount is too small to justify a job. If the writer is idle, it
+    /// is the maximum.
     pub(crate) fn take_fill_bytes(&self) -> u64 {
         if self.polls_until_idle.tick() {
             return FILL_BYTES_MAX;
@@ -245,7 +252,7 @@ impl FilePool {
         Some(Arc::into_inner(file).expect("nobody else holds it, and the list is locked"))
     }
 
-    /// Returns a file to the free list.
+    /// Puts a file that was taken for zero-filling back on the free list.
     pub(crate) fn release(&self, file: SegmentFile) {
         let mut files = self.files.lock();
         files.filling -= 1;
@@ -266,7 +273,7 @@ impl FilePool {
         }
     }
 
-    /// Deletes all free files except the reserve.
+    /// Deletes all free files, except the few that are kept ready for the writer.
     pub(crate) fn trim(&self) {
         // A file system may reuse the blocks only once the deletion is durable.
         if self.shrink_to(0)
@@ -281,7 +288,8 @@ impl FilePool {
         self.is_space_low() && self.free_count() > self.ready_count()
     }
 
-    /// Returns whether any file was deleted.
+    /// Deletes surplus free files while the journal's total size exceeds `bytes_max`. Returns whether any file was
+    /// deleted.
     fn shrink_to(&self, bytes_max: u64) -> bool {
         let mut deleted = false;
         while let Some(file) = self.take_surplus(bytes_max) {
@@ -303,14 +311,15 @@ impl FilePool {
         self.files.lock().bytes -= capacities.sum::<u64>();
     }
 
-    /// Takes back files whose segments were archived.
+    /// Adds the files of archived segments that are no longer needed back to the pool, as free files.
     pub(crate) fn recycle_archived(&self, freed: Vec<Arc<SegmentFile>>) {
         freed.iter().for_each(|f| f.keep_open());
         self.files.lock().bytes += freed.iter().map(|f| f.capacity).sum::<u64>();
         self.recycle(freed);
     }
 
-    /// Takes a free file that exceeds `bytes_max`.
+    /// Removes a file from the free list, if the journal's total size exceeds `bytes_max` and more files are free than
+    /// must be kept ready.
     fn take_surplus(&self, bytes_max: u64) -> Option<Arc<SegmentFile>> {
         let mut files = self.files.lock();
         let beyond = files.bytes > bytes_max && files.free.len() > self.ready_count();
@@ -333,7 +342,7 @@ fn most_filled(files: &mut Files, suits: impl Fn(&SegmentFile) -> bool) -> Optio
     free.filter(|(_, file)| suits(file)).min_by_key(|(_, file)| file.unfilled_bytes()).map(|(at, _)| at)
 }
 
-/// A delay measured in polls for background work.
+/// A delay, measured in the number of times that the host polls for background work.
 #[derive(Debug, Default)]
 pub(crate) struct Countdown(AtomicU32);
 

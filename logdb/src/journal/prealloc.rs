@@ -8,8 +8,8 @@
 //! therefore stalls the writer for tens of milliseconds, many times. Instead, each job fills a little more than the
 //! writer has written since the previous job.
 //!
-//! Files are not filled while records are large: the few commits per file cost little, and zeros would be half of all
-//! bytes written.
+//! Files are not filled while records are large: the few file system commits per file cost little, and zeros would be
+//! half of all bytes written.
 //!
 //! The extra I/O is bounded. At most one file is filled for each new file that the journal takes, and recycled files
 //! are never filled. With timely snapshots, all files are recycled.
@@ -30,7 +30,7 @@ pub(crate) struct PreallocJob {
     file: Option<SegmentFile>,
     /// The bytes that are left to fill.
     fill_bytes: u64,
-    /// Whether the ballast is still to be restored.
+    /// Whether the job has yet to recreate the ballast file, which reserves disk space for emergencies.
     ballast: bool,
 }
 

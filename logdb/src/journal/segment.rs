@@ -1,4 +1,5 @@
-//! Segment files and their uses.
+//! Segment files, and the segments stored in them. Each time a file is filled with a new segment is one *use* of that
+//! file.
 //!
 //! Files are recycled indefinitely, because overwriting blocks costs a quarter of extending a file. File names are
 //! arbitrary numbers; the header block identifies the contents.
@@ -19,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// A journal file, shared by readers. The file is reused only when no reader holds it.
+/// A journal file, shared by readers. The file is reused only when no reader has a reference to it.
 #[derive(Debug)]
 pub(crate) struct SegmentFile {
     pub(crate) path: PathBuf,
@@ -38,7 +39,7 @@ pub(crate) struct SegmentFile {
 struct Handle {
     open: Option<Arc<dyn DiskFile>>,
     /// Whether to cache the handle. If not, each read opens its own handle, because nothing would close a handle that
-    /// is cached after the file's eviction.
+    /// is cached after the archive has dropped the file from its list of open files.
     keep: bool,
 }
 
@@ -53,7 +54,7 @@ const LOST_BLOCKS_MAX: usize = 256;
 pub(crate) struct LostBlocks(BTreeSet<u64>);
 
 impl LostBlocks {
-    /// Whether any of these bytes is lost.
+    /// Whether any byte in this range lies in an unreadable block.
     pub(crate) fn hit(&self, bytes: Range<u64>) -> bool {
         self.0.range(bytes.start / BLOCK * BLOCK..bytes.end).next().is_some()
     }
@@ -81,8 +82,8 @@ impl SegmentFile {
         capacity: u64,
     ) -> io::Result<Self> {
         let path = dir.join(Self::name(number));
-        // Each call is retried separately. Other threads would take a descriptor that stayed free during a sync or an
-        // unlink.
+        // Each call that needs a file descriptor falls back on the reserve separately. If one descriptor were released
+        // for the whole sequence, other threads would take it during a sync or an unlink.
         let mut file = descriptors.open(&**disk, || disk.create(&path))?;
         let sync_dir = || descriptors.open(&**disk, || disk.sync_dir(dir));
         let reserved = file.allocate(capacity).and_then(|()| file.sync_data()).and_then(|()| sync_dir());
@@ -190,9 +191,9 @@ impl SegmentFile {
         Ok(buf.into())
     }
 
-    /// Announces that the whole file will be read in order.
+    /// Hints to the operating system that the whole file will be read sequentially.
     pub(crate) fn will_read(&self) {
-        // The read itself reports any error.
+        // Ignore a failure to open the file, since the read that follows reports it.
         if let Ok(file) = self.handle() {
             file.will_read();
         }
@@ -240,7 +241,7 @@ pub(crate) struct Sealed {
     pub(crate) footer: FooterHeader,
 }
 
-/// One use of a segment file.
+/// A journal segment: the contents of a segment file from one reuse of that file to the next.
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) file: Arc<SegmentFile>,
@@ -273,7 +274,7 @@ impl Segment {
         }
     }
 
-    /// Notes that this incarnation wrote the records from `offset` on.
+    /// Notes that this store incarnation (one opening of the store) wrote the records from `offset` on.
     pub(crate) fn begin_incarnation(&self, offset: u64, incarnation: u64) {
         let mut incarnations = self.incarnations.lock();
         if incarnations.last().is_none_or(|last| last.incarnation != incarnation) {
@@ -317,7 +318,7 @@ impl Segment {
         Ok(())
     }
 
-    /// The incarnations that have records here.
+    /// The store incarnations (openings of the store) that wrote records to this segment.
     pub(crate) fn incarnations(&self) -> SmallVec<FooterIncarnation, 1> {
         self.incarnations.lock().clone()
     }

@@ -30,14 +30,14 @@ use std::sync::Arc;
 /// Limits on the batches kept for reuse: their number, and the capacity of each (about 256 KiB).
 const SPARES_MAX: usize = 4;
 const SPARE_UPDATES_MAX: usize = 1500;
-/// The active segment ends early once this many removed groups hold slots. Until the segment ends, each of these groups
-/// holds several hundred bytes of memory.
+/// The active segment is sealed early once this many removed groups still occupy index slots. Until then, each of these
+/// groups uses several hundred bytes of memory.
 const REMOVED_SLOTS_MAX: usize = 512;
 
 /// The write that is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Io {
-    /// The header block of the next segment's use.
+    /// The header block that starts the next segment.
     Header,
     /// The footer of the segment that is full.
     Footer,
@@ -69,7 +69,7 @@ pub(crate) struct ResumePoint {
     pub(crate) incarnation: u64,
     /// The last record that is durable.
     pub(crate) last_seq: u64,
-    /// The summaries of the active segment.
+    /// Each group's summary of its frames in the active segment, for the segment's footer.
     pub(crate) summaries: Summaries,
 }
 
@@ -79,7 +79,8 @@ struct Gathered {
     batches: Vec<Vec<Update>>,
     /// One item per update, in order, applied to the index once durable. Offsets are set during encoding.
     frames: Vec<Append>,
-    /// The changes of frames that are not plain appends, by ascending position.
+    /// The index changes of the frames that do more than append, each with its position in `frames`, in ascending
+    /// order.
     changes: Vec<(u32, Change)>,
     /// Bytes of all frames.
     bytes: usize,
@@ -115,8 +116,8 @@ impl SlotTable {
         Self { slots: index.groups.iter().map(Slot::of).collect() }
     }
 
-    /// Renumbers the slots after [`LogIndex::release_slots`]. Keeps the log tails of the `pending` frames, which the
-    /// index has not seen yet.
+    /// Renumbers the slots after [`LogIndex::release_slots`]. Keeps the log bounds of the groups with `pending` frames,
+    /// because the index has not seen those frames yet.
     fn renumber(&mut self, index: &mut LogIndex, pending: &mut [Append]) {
         for frame in &*pending {
             index.slot_or_insert(self.slots[frame.slot as usize].group);
@@ -129,7 +130,8 @@ impl SlotTable {
         }
     }
 
-    /// Sets the slots of the gathered frames, assigning new ones if needed, and checks their updates.
+    /// Looks up the index slot of each frame's group for the next record, assigns slots to new groups, and validates
+    /// each update against its group's log bounds.
     ///
     /// With many groups every table access misses the CPU cache. The misses overlap if each table has its own loop.
     fn admit(&mut self, index: &RwLock<LogIndex>, gathered: &mut Gathered) {
@@ -190,11 +192,12 @@ pub(crate) struct Writer {
     /// The summaries of the active segment, including the record in flight.
     summaries: Summaries,
     buffer: WriteBuffer,
-    /// Emptied batches.
+    /// Empty batch vectors, kept so that their allocations can be reused.
     pub(crate) spares: Vec<Vec<Update>>,
-    /// A seal is wanted: nothing was submitted for a while.
+    /// Nothing was submitted for a while, so the writer should write a seal: an empty record that proves that the
+    /// earlier records are durable.
     seal_wanted: bool,
-    /// The last record is a seal.
+    /// The last record is a seal, which is an empty record that proves that the earlier records are durable.
     sealed: bool,
     /// The segment should end early, to release the slots of removed groups.
     release_wanted: bool,
@@ -237,7 +240,8 @@ impl Writer {
         self.submitted
     }
 
-    /// Requests a seal, unless the last record is one.
+    /// Requests a seal (an empty record that proves that the earlier records are durable), unless the last record is
+    /// one.
     pub(crate) fn want_seal(&mut self) {
         self.seal_wanted = !self.sealed && self.queue.is_empty() && self.gathered.batches.is_empty();
         // An idle host needs no spare batches.
@@ -325,7 +329,8 @@ impl Writer {
             return Ok(true);
         }
         if self.release_wanted && self.shared.pool.free_count() > 0 {
-            // A nearly full disk needs the rest of this segment more than the host needs the memory.
+            // Ending the segment early frees memory, but wastes the rest of the segment. Do not do so on a nearly full
+            // disk.
             let free = self.shared.disk.free_bytes(&self.shared.journal_dir).unwrap_or(u64::MAX);
             self.release_wanted = free >= 4 * self.shared.segment_bytes;
             if self.release_wanted {
@@ -350,8 +355,8 @@ impl Writer {
         Ok(true)
     }
 
-    /// Takes the batches of the next record off the queue. An empty batch becomes durable together with the batch
-    /// before it.
+    /// Removes from the queue the batches that will form the next record. An empty batch becomes durable together with
+    /// the batch before it.
     fn gather(&mut self) -> bool {
         while let Some(batch) = self.queue.front_mut() {
             let g = &mut self.gathered;
@@ -476,7 +481,7 @@ impl Writer {
         }
     }
 
-    /// Starts a new use of a segment file, and writes its header block.
+    /// Starts the next segment in a free or new file, and writes the segment's header block.
     fn start_segment(&mut self, capacity: u64) -> io::Result<()> {
         let file = self.shared.pool.take_file(capacity)?;
         self.written.unfilled += u64::from(!file.is_filled());

@@ -78,7 +78,7 @@ mod estimate {
         }
     }
 
-    /// Stops at a row that cannot be read.
+    /// The total size of the keys and values in this range. The sum stops at a row that cannot be read.
     fn row_bytes(db: &DB, family: &ColumnFamily, keys: &std::ops::Range<&[u8]>) -> usize {
         let mut options = rocksdb::ReadOptions::default();
         options.set_iterate_upper_bound(keys.end);

@@ -54,12 +54,14 @@ impl fmt::Debug for CustomBackend {
 #[derive(Debug)]
 pub(crate) struct CustomKv {
     backend: CustomBackend,
-    /// The first write error, which is kept because a later batch could otherwise survive without its predecessor.
+    /// The first write error, which is kept to fail all later writes. Otherwise a later batch could be stored without
+    /// the batch that failed.
     failed: OnceLock<KvError>,
 }
 
 impl CustomKv {
-    /// Flushes first: the store may show a checkpoint that is not durable, whose segments are about to be reused.
+    /// Flushes the back end first. It may contain a checkpoint that is not durable yet, and the journal is about to
+    /// overwrite the segments that this checkpoint replaces.
     pub(crate) fn open(backend: CustomBackend) -> KvResult<Self> {
         let kv = Self { backend, failed: OnceLock::new() };
         kv.flush()?;

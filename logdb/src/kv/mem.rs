@@ -89,7 +89,7 @@ impl MemKv {
         Ok(())
     }
 
-    /// Adds what has changed to the file.
+    /// Durably appends the changes since the last flush to the file, or rewrites the file if it has grown too large.
     fn append(&self, rows: &mut Rows) -> std::io::Result<()> {
         let rows_bytes = rows.bytes;
         match &mut rows.file {

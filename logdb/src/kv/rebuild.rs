@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 const COPYING: &str = "rebuild.copying";
 /// A complete copy. The old files are being deleted.
 const COPIED: &str = "rebuild.copied";
-/// The old files have been deleted, and the copy's files are being moved up.
+/// The old files have been deleted, and the copy's files are being moved up into the store's directory.
 const MOVING: &str = "rebuild.moving";
 
 /// A RocksDB store that survives corrupt log rows, and defers writes while the disk is full.
@@ -42,8 +42,8 @@ struct Writer {
     pending: KvBatch,
     /// Whether the last rebuild failed after it began to copy rows. A rebuild that could not begin is cheap to retry.
     rebuild_failed: bool,
-    /// The batches that RocksDB has yet to accept. The queue stays short, because a job ends when RocksDB does not
-    /// accept these batches.
+    /// The batches that RocksDB has not accepted yet, for example because the disk is full. The queue stays short,
+    /// because a checkpoint job stops as soon as these batches cannot be written.
     deferred: VecDeque<KvBatch>,
 }
 
@@ -129,7 +129,7 @@ impl RebuildingKv {
     fn copy(&self, writer: &mut Writer, why: &str) -> Result<(), OpenError> {
         let (path, needed) = (self.dir.join(COPYING), self.bytes());
         RealDisk.remove_dir_all(&path)?;
-        // Filling the disk would fail the journal.
+        // Do not start a copy that would fill the disk, because journal writes would then fail.
         if let Some(free) = RealDisk.free_bytes(&self.dir).ok().filter(|free| *free < needed) {
             return Err(OpenError::KeyValue(format!(
                 "the copy needs {needed} bytes of disk space, but {free} are free"
@@ -169,7 +169,7 @@ impl Kv for RebuildingKv {
     }
 
     fn scan(&self, table: Table, from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> KvResult<()> {
-        // A repeated scan resumes just after the last key visited.
+        // If the scan is retried after a rebuild, it resumes just after the last key visited.
         let mut next = from.to_vec();
         self.read(|db| {
             db.scan(table, &next.clone(), &mut |key, value| {
@@ -194,8 +194,8 @@ impl Kv for RebuildingKv {
         if let Ok(db) = &*self.db.read() {
             db.compact_log(keys);
         }
-        // A failed compaction shows only in the next write, so write now. If a rebuild does not help, the error stays
-        // latched.
+        // A failed compaction shows only in the next write, so write now. If a rebuild does not help, the error is kept
+        // and fails later writes.
         let _ = self.write(KvBatch::default());
     }
 
@@ -228,7 +228,7 @@ pub(crate) fn open_read_only(dir: &Path) -> Result<Box<dyn Kv>, OpenError> {
 fn install(dir: &Path) -> io::Result<()> {
     RealDisk.remove_dir_all(&dir.join(COPYING))?;
     if RealDisk.exists(&dir.join(COPIED))? {
-        // Each stage's name must be durable before its work begins.
+        // The subdirectory's name records the rebuild's stage, and must be durable before that stage's work begins.
         RealDisk.sync_dir(dir)?;
         rocksdb::DB::destroy(&rocksdb::Options::default(), dir).map_err(io::Error::other)?;
         advance(dir, COPIED, MOVING)?;
@@ -246,7 +246,7 @@ fn install(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes one stage's work durable and enters the next.
+/// Makes the work of the rebuild's current stage durable, and renames the copy's directory to record the next stage.
 fn advance(dir: &Path, from: &str, to: &str) -> io::Result<()> {
     RealDisk.sync_dir(dir)?;
     RealDisk.rename(&dir.join(from), &dir.join(to))

@@ -24,8 +24,8 @@ use std::time::Duration;
 const WRITE_BUFFER_FIFTHS: [usize; 2] = [1, 4];
 /// The newest table format that every supported RocksDB reads. Version 7 needs RocksDB 10.4.
 const TABLE_FORMAT: i32 = 6;
-/// Bloom filter size of the log table. The filter lets a salvage look up a row without reading unrelated corrupt
-/// blocks.
+/// Bloom filter size of the log table. The filter lets the rebuild of a corrupt store look up a row without reading
+/// unrelated corrupt blocks.
 const FILTER_BITS_PER_KEY: f64 = 24.0;
 /// The usual overhead of one change in a write batch, in bytes, besides the key and the value.
 const CHANGE_BYTES: usize = 8;
@@ -98,7 +98,8 @@ impl RocksKv {
             let mut family = Options::default();
             family.set_write_buffer_size(limits.write_buffer_bytes / 5 * fifths);
             family.set_max_write_buffer_number(2);
-            // The default depends on the features of `rocksdb`, and a build with fewer could not read the files.
+            // Set the compression explicitly. The default depends on the Cargo features of `rocksdb`, and a build with
+            // fewer features could not read the files.
             family.set_compression_type(DBCompressionType::None);
             family.set_level_compaction_dynamic_level_bytes(true);
             let mut blocks = BlockBasedOptions::default();
@@ -107,8 +108,8 @@ impl RocksKv {
             blocks.set_block_size(16 << 10);
             if *name == TABLES[Table::Log as usize] {
                 blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
-                // Partitions go through the block cache. Unpartitioned filters stay in memory, which then grows with
-                // the log.
+                // Partition the index and the Bloom filters, so that they are loaded through the bounded block cache.
+                // Unpartitioned filters stay in memory, which then grows with the log.
                 blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
                 blocks.set_partition_filters(true);
             }
@@ -128,9 +129,9 @@ impl RocksKv {
 
     fn options(dir: &Path) -> Result<Options, OpenError> {
         // Disable automatic resume, so that RocksDB resumes only after a full disk. The host stops on any other error,
-        // and a resumed store could have lost rows. Also disable the flush on close, since flushing is up to
-        // checkpoints. With fallocate, each flush and compaction would reserve tens of megabytes, which may be all that
-        // the disk has left.
+        // and a resumed store could have lost rows. Also disable the flush on close, since checkpoints decide when to
+        // flush. With fallocate, each flush and compaction would reserve tens of megabytes, which may be all that the
+        // disk has left.
         let settings = "max_bgerror_resume_count=0\navoid_flush_during_shutdown=true\nallow_fallocate=false";
         let mut options = bindings::options_with(settings, dir).map_err(|e| OpenError::KeyValue(e.to_string()))?;
         options.create_if_missing(true);
@@ -177,8 +178,8 @@ impl RocksKv {
     /// Fails if writes are stalled by compactions that may be waiting for space.
     fn check_compactions(&self) -> KvResult<()> {
         let is_behind = |table| self.property(table, "rocksdb.num-files-at-level0") >= LEVEL0_FILES_MAX;
-        // RocksDB's error count never falls. So a compaction backlog long after an error also fails the call, instead
-        // of making it wait.
+        // RocksDB's error count never falls. So once there has been an error, any later compaction backlog fails the
+        // call instead of making it wait, even if the error was long ago.
         if (is_behind(Table::State) || is_behind(Table::Log)) && self.has_had_errors() {
             let why = format!("{NO_SPACE}: compactions are behind");
             return Err(KvError { why, kind: KvErrorKind::NoSpace });
@@ -211,7 +212,7 @@ impl RocksKv {
         self.db.cf_handle(TABLES[table as usize]).expect("both families were opened")
     }
 
-    /// Keeps the first error forever, unless the disk is full.
+    /// Remembers the first error, so that all later writes fail with it. A full disk is not remembered.
     fn latch<T>(&self, result: Result<T, rocksdb::Error>) -> KvResult<T> {
         result.map_err(|e| match KvError::from(e) {
             e if e.kind == KvErrorKind::NoSpace => e,
@@ -275,7 +276,8 @@ impl Kv for RocksKv {
     }
 
     fn flush(&self) -> KvResult<()> {
-        // A flush of a stopped store would start new memtables.
+        // First check with an empty write that RocksDB accepts writes. Flushing while it has stopped writes would
+        // allocate new memtables.
         self.apply(&KvBatch::default())?;
         self.check_compactions()?;
         let mut options = FlushOptions::default();

@@ -17,7 +17,7 @@ use crate::codec::{Rows, take_group_row};
 use longboat_raft::{GroupId, Index};
 use std::collections::BTreeMap;
 
-/// Present from a salvage until the archived segments' live bytes are recounted.
+/// This key is present from the copying of a corrupt store until the archived segments' live bytes have been recounted.
 const KEY_SALVAGED: &[u8] = b"\0salvaged";
 /// The limits on failed lookups, per group and in total. Beyond a limit, unreadable key ranges are skipped instead of
 /// probed. Each failed lookup reads a corrupt block again. Only a file without a usable filter causes many failures.
@@ -93,7 +93,8 @@ impl Salvage<'_> {
         Ok(last)
     }
 
-    /// The start of the group's first row from `at` on, or the largest index. `None` if corruption hides it.
+    /// The first index of the group's first row at or after `at`, or the maximum index if there is no such row. `None`
+    /// if the seek hits corruption.
     fn seek(&self, group: GroupId, at: Index) -> KvResult<Option<Index>> {
         let mut found = None;
         let scan = self.from.scan(Table::Log, &log_key(group, at), &mut |key, _| {
@@ -117,8 +118,8 @@ fn readable<T>(result: KvResult<T>) -> KvResult<Option<T>> {
     result.map(Some).or_else(|e| if e.kind == KvErrorKind::Damaged { Ok(None) } else { Err(e) })
 }
 
-/// Recomputes the live bytes of archived segments after a salvage, because lost references would keep them forever.
-/// Must run before the archive is loaded.
+/// Recomputes the live bytes of archived segments after a corrupt store was copied. Otherwise references that were lost
+/// in the copy would still be counted, and their segments would never be freed. Must run before the archive is loaded.
 pub(super) fn recount_archive(kv: &dyn Kv) -> Result<(), OpenError> {
     if kv.get(Table::State, KEY_SALVAGED)?.is_none() {
         return Ok(());

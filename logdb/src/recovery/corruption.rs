@@ -40,7 +40,8 @@ pub(crate) struct Corruption {
     hit: BTreeSet<GroupId>,
     /// The groups that still need a quarantine record.
     unmarked: BTreeSet<GroupId>,
-    /// The groups for which a footer disagrees with the records, with that footer's last sequence.
+    /// The groups for which a footer disagrees with the records, each with the sequence number of the last record
+    /// before that footer.
     mismatched: BTreeMap<GroupId, u64>,
 }
 
@@ -51,7 +52,7 @@ fn replica_to_quarantine(state: &GroupState) -> ReplicaId {
 }
 
 impl Corruption {
-    /// Returns the effect that stands in for a corrupt frame.
+    /// Returns the effect to apply in place of a corrupt frame: a record that quarantines the group.
     pub(crate) fn on_corrupt_frame(&mut self, state: &GroupState, record: u64) -> Effect {
         let (group, replica) = (state.group, replica_to_quarantine(state));
         sometimes!("group-quarantined-as-corrupt");
@@ -107,7 +108,7 @@ impl Corruption {
         Ok(FooterBody { groups, frames, summary_bytes, length: footer.length as usize - FOOTER_HEADER_BYTES })
     }
 
-    /// Runs after the replay.
+    /// Checks, after the replay, that footers and records disagreed only about quarantined groups.
     ///
     /// # Errors
     /// A footer disagreed with the records about a group that is not quarantined in this journal.

@@ -22,7 +22,7 @@ pub struct ReadOnlyLog {
     pub store: StoreId,
     /// Builds below this feature level refuse the store.
     pub finalized_level: u32,
-    /// The last journal record that the key-value store reflects.
+    /// The sequence number of the last journal record that the key-value store reflects.
     pub checkpoint: u64,
     /// The last complete journal record.
     pub last_record: u64,
@@ -45,7 +45,8 @@ impl ReadOnlyLog {
     /// The directory is locked by a host, foreign, corrupt or inaccessible.
     pub fn open(dir: &Path, journal_dir: Option<&Path>) -> Result<Option<Self>, OpenError> {
         let disk: SharedDisk = Arc::new(ReadOnlyDisk);
-        // No store belongs to host 0, so the mismatch names the owner.
+        // Read the identity as host 0. No store belongs to that host, so the resulting mismatch error reveals the real
+        // owner.
         let host = match identity::read(&disk, dir, HostId::ZERO) {
             Err(OpenError::HostMismatch { found, .. }) => found,
             other => return other.map(|_| None),

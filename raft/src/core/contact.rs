@@ -13,8 +13,8 @@ const UNIT_BITS: u32 = 20;
 pub(super) struct LastContact([u8; 5]);
 
 impl LastContact {
-    /// A member that this leader added, and has never heard from. The default value means that the leader has never
-    /// heard from a member that joined before the election.
+    /// Marks a member that this leader added, and has never heard from. The default value means that the leader has
+    /// never heard from a member that joined before the election.
     const ADDED: Self = Self([1, 0, 0, 0, 0]);
 
     pub(super) fn never(is_added: bool) -> Self {

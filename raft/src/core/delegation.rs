@@ -30,7 +30,8 @@ use crate::ids::{ReplicaId, Time};
 use crate::message::Body;
 use crate::{plant, sometimes};
 
-/// The heartbeat intervals that a delegated follower waits for the commit index of its entries.
+/// How many heartbeat intervals a delegated follower waits for the leader to report that the follower's entries are
+/// committed.
 const COMMIT_WAIT_HEARTBEATS: u64 = 2;
 
 /// A replica's own delegation state. A leader keeps the delegation state of each member in [`Progress`].
@@ -144,7 +145,8 @@ impl Core {
         self.peers.iter_mut().for_each(|p| p.active = p.id == id || (p.delegated && !quiesce.is_absent(p.id)));
     }
 
-    /// When a delegated follower stops waiting for a commit index.
+    /// The time at which a delegated follower stops waiting for its entries to be reported as committed, and revokes
+    /// its delegation.
     #[inline]
     pub(super) fn delegated_deadline(&self) -> Time {
         if self.commit == self.log.last().index || plant::is("lost-commit-not-noticed") {
@@ -155,8 +157,8 @@ impl Core {
 
     /// Follower: handles a heartbeat, which may or may not offer delegation.
     pub(super) fn on_offer(&mut self, offered: bool) {
-        // A replica that lost data needs heartbeats to request a snapshot, and a removed replica must ask whether it
-        // was removed.
+        // A replica that lost data needs heartbeats to request a snapshot, and a removed replica needs its election
+        // timer in order to ask for its removal notice. So neither accepts delegation.
         let accepts =
             offered && self.config.delegates && self.guard == Guard::None && self.membership.contains(self.id);
         self.set_delegated(accepts);
@@ -193,7 +195,8 @@ impl Core {
         }
     }
 
-    /// Leader: sends the delegated members a last heartbeat without the offer, so that their election timers run.
+    /// Leader: sends the delegated members a last heartbeat that does not offer delegation, so that they restart their
+    /// election timers.
     pub(super) fn release_followers(&mut self) {
         for at in 0..self.peers.len() {
             let Progress { id, matched, delegated, .. } = self.peers[at];

@@ -55,7 +55,7 @@ pub(super) struct Ballot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Unsealed {
     pub(super) cut_tail: Option<Index>,
-    /// The first index that no batch holds yet.
+    /// The first log index that is not part of any sealed batch yet.
     pub(super) append_from: Index,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct Durability {
     sequence: u64,
     batches: SmallVec<Batch, 1>,
     durable: Index,
-    /// The last index that the disk holds once all sealed batches are durable.
+    /// The last log index that will be on disk once all sealed batches are durable.
     sealed_last: Index,
     sealed_ballot: Ballot,
     /// The lowest index at which the log's tail was cut since the last batch was sealed.
@@ -106,17 +106,17 @@ impl Durability {
         self.batches.shrink_to_fit();
     }
 
-    /// The ballot that the disk holds once all sealed batches are durable.
+    /// The term and vote that will be on disk once all sealed batches are durable.
     pub(super) fn sealed_ballot(&self) -> Ballot {
         self.sealed_ballot
     }
 
-    /// Whether the disk holds `ballot`, which is the replica's current ballot.
+    /// Whether `ballot`, which must be the replica's current term and vote, is already durable.
     pub(super) fn is_durable(&self, ballot: Ballot) -> bool {
         ballot == self.sealed_ballot && !self.batches.iter().any(|batch| batch.changes_ballot)
     }
 
-    /// Whether a batch is in progress.
+    /// Whether any sealed batch is not durable yet.
     #[inline]
     pub(super) fn in_flight(&self) -> bool {
         !self.batches.is_empty()
@@ -130,7 +130,8 @@ impl Durability {
     /// The entries from `from` on were removed from the log.
     pub(super) fn cut_tail(&mut self, from: Index) {
         self.durable = self.durable.min(from.prev());
-        // Unsealed entries never reached the disk, so they need no cut on disk.
+        // Entries that were never sealed into a batch were never written, so removing only such entries needs no
+        // truncation on disk.
         if from <= self.sealed_last {
             self.sealed_last = from.prev();
             self.cut = Some(self.cut.map_or(from, |cut| cut.min(from)));
@@ -187,13 +188,14 @@ impl Durability {
             Some(cut) if !plant::is("aba-token") => last.min(cut.prev()),
             _ => last,
         };
-        // A batch ends no lower than its predecessor or its own cut, so the durable index cannot decrease.
+        // A batch never ends before the previous batch, unless it truncates the log, and `durable` already excludes the
+        // truncated entries. So the durable index cannot decrease.
         assert!(durable >= self.durable, "durable index goes back from {} to {durable}", self.durable);
         self.durable = durable;
         ballot
     }
 
-    /// The lowest of `pending` and the cuts of the batches in flight.
+    /// The lowest index at which the log is truncated, by `pending` or by any batch in flight.
     #[inline(never)]
     fn lowest_cut(&self, pending: Option<Index>) -> Option<Index> {
         self.batches.iter().filter_map(|b| b.cut).chain(pending).min()

@@ -87,16 +87,16 @@ impl Core {
         if std::mem::take(&mut self.campaign_due) {
             self.election_base = self.now;
             self.back_off_election();
-            // The replica's vote, or its vote requests, may still wait for the disk. Starting another term now would
-            // depose the winner of the current term.
+            // The replica's vote, or its vote requests, may still be waiting for a disk write. Starting another term
+            // now would depose the winner of the current term.
             if self.vote.is_zero() || self.durability.is_durable(Ballot { term: self.term, vote: self.vote }) {
                 self.hup(false);
             }
         }
     }
 
-    /// Doubles a timeout that was shortened at startup or for a failed leader. Otherwise thousands of groups without a
-    /// quorum would retry every few milliseconds.
+    /// Doubles an election timeout that was shortened at startup or because the leader failed. Otherwise thousands of
+    /// groups without a quorum would retry every few milliseconds.
     fn back_off_election(&mut self) {
         let base = self.config.election_timeout_nanos;
         if self.election_timeout_nanos < base {
@@ -165,7 +165,7 @@ impl Core {
         }
     }
 
-    /// Ends the election timeout of a replica that knows no leader and is not collecting votes.
+    /// Makes the election timeout expire now, if this replica knows no leader and is not collecting votes.
     pub fn expedite_election(&mut self) {
         if self.leader.is_none() && self.role != Role::Candidate {
             self.election_timeout_nanos = 0;
@@ -179,8 +179,8 @@ impl Core {
     }
 
     fn election_deadline(&self) -> Time {
-        // Do not delay under a non-voting leader, which leads only temporarily. That leader would be re-elected
-        // repeatedly before a delayed voter timed out.
+        // A reluctant replica does not delay its campaign while the leader is a non-voter, which leads only
+        // temporarily. Otherwise that leader would be re-elected repeatedly before a delayed voter timed out.
         let is_helped = || self.leader.is_some_and(|leader| !self.membership.is_voter(leader));
         let delay = if self.is_reluctant() && !self.is_needed && !is_helped() { RELUCTANT_DELAY_TIMEOUTS } else { 0 };
         self.election_base.plus_nanos(self.election_timeout_nanos + delay * self.config.election_timeout_nanos)
@@ -204,8 +204,8 @@ impl Core {
         if heard_until >= self.election_base.plus_nanos(self.config.election_timeout_nanos) {
             self.election_base = self.now;
             let yields = self.yields();
-            // A removed leader that reaches no quorum can step down. If the group still needs it, a voter will ask it
-            // again.
+            // A removed leader that reaches no quorum can step down. If the group still needs it, a voter's vote
+            // request will make it campaign again.
             let reached = !(self.config.check_quorum || self.helps_out) || self.quorum_is_active();
             let reached = reached || plant::is("leader-reads-alone");
             sometimes!(!reached, "leader-misses-its-quorum");
@@ -294,9 +294,10 @@ impl Core {
         }
     }
 
-    /// A non-voter campaigns only to help out (see `help_out`). A replica with a committed membership change not yet in
-    /// effect could win with an outdated quorum. For example, after {1,2,3} adds 4 and 5, replicas 1 and 2 could elect
-    /// a leader under the old configuration while {3,4,5} commit under the new configuration.
+    /// A non-voter campaigns only when the voters may be unable to elect a leader without it (see `help_out`). A
+    /// replica with a committed membership change not yet in effect could win with an outdated quorum. For example,
+    /// after {1,2,3} adds 4 and 5, replicas 1 and 2 could elect a leader under the old configuration while {3,4,5}
+    /// commit under the new configuration.
     pub(super) fn may_campaign(&self) -> bool {
         (self.is_voter || self.asked_to_help) && self.could_campaign()
     }
@@ -304,9 +305,10 @@ impl Core {
     /// Whether this replica is fit to lead, regardless of whether it is a voter.
     pub(super) fn could_campaign(&self) -> bool {
         let waiting = self.waits_for_a_change();
-        // A state machine that is ahead of the log was given committed entries that the log lacks.
+        // If the state machine's applied index is past the end of the log, then the log lacks committed entries.
         let behind = self.log.last().index < self.catch_up_to;
-        // With a stalled disk, the replica's own vote would not become durable, while other replicas waited for it.
+        // With a stalled disk, this replica's vote for itself would not become durable, so its campaign would only keep
+        // the other replicas waiting.
         let ready = !waiting && !behind && !self.disk_stalled();
         sometimes!(waiting, "campaign-waits-for-a-change");
         !self.removal.notified
@@ -361,7 +363,7 @@ impl Core {
             if pre {
                 self.send_early(to, self.term.next(), body);
             } else {
-                // The request is held until the new term and the candidate's own vote are durable. A candidate that
+                // The request is not sent until the new term and the candidate's own vote are durable. A candidate that
                 // forgot its term could campaign twice in that term, with different logs.
                 self.send_held(to, body);
             }
@@ -413,8 +415,7 @@ impl Core {
         // A leader can commit entries of earlier terms only through an entry of its own term (paper section 5.4.2).
         self.append_empty();
         if self.config.delegates {
-            // Offers delegation at once. These heartbeats cannot detect lost appends, because they precede the first
-            // appends.
+            // Sends heartbeats at once, to offer delegation to the followers.
             (0..self.peers.len()).for_each(|at| self.send_heartbeat(at));
         }
     }
@@ -544,8 +545,9 @@ impl Core {
     /// Handles a message from an earlier term.
     pub(super) fn on_lower_term(&mut self, from: ReplicaId, body: &Body) {
         match body {
-            // This replica may never campaign in its higher term, because of pre-vote, check-quorum or being
-            // ineligible. A stale leader would then retry forever, so send the term to that leader.
+            // Pre-vote, check-quorum or being ineligible may keep this replica from ever campaigning in its higher
+            // term. The stale leader would then never learn of that term and would retry forever, so reply with the
+            // term.
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. } if self.tells_its_term(from) => {
                 sometimes!("stale-leader-is-told-the-term");
                 self.send_held(from, Body::AppendAccepted { matched: crate::Index::ZERO });
@@ -577,8 +579,8 @@ impl Core {
             self.dropped += 1;
             return;
         }
-        // A vote, once given, is repeated but never changed. With a leader in this term the election is over. A
-        // pre-vote for a later term promises nothing.
+        // A vote, once given, is repeated but never changed. A replica that knows a leader in this term gives no new
+        // vote. A pre-vote for a later term is not binding, so neither rule restricts it.
         let may = self.vote == from || (self.vote.is_zero() && self.leader.is_none()) || (pre && term > self.term);
         // The candidate's log must end in a later term than the local log, or in the same term and at least as far.
         // Such a log has every entry that may be committed (paper section 5.4.1). A non-voting member answers too: the
@@ -612,8 +614,9 @@ impl Core {
         }
     }
 
-    /// Gives way to a pre-candidate that was granted this replica's vote. Two pre-candidates that voted for each other
-    /// would split the real vote. That is likely, because waiting for a permit aligns their timing.
+    /// Abandons this replica's own pre-vote in favour of the pre-candidate that it has just voted for, if that replica
+    /// has a newer log or a lower ID. Two pre-candidates that voted for each other would split the real vote. That is
+    /// likely, because waiting for `permit_campaign` makes them start at about the same time.
     fn yield_to(&mut self, from: ReplicaId, last: LogPos) {
         let is_preferred = last > self.log.last() || from < self.id;
         if self.role == Role::PreCandidate && is_preferred && self.is_voter && self.membership.is_voter(from) {
@@ -625,8 +628,8 @@ impl Core {
     /// Handles a vote request that reaches a removed or demoted replica from a voter unaware of that change. The voter
     /// may need this vote under the old configuration but cannot get it, because the voter's log is older. The group
     /// would then be stuck. This replica therefore campaigns unless it hears a leader within an election timeout, and
-    /// leads until the remaining voters know what is committed. Only those voters' votes count. A replica without state
-    /// does likewise.
+    /// leads until the remaining voters know what is committed. Only those voters' votes count. A replica that has lost
+    /// its state machine's state campaigns in the same way.
     fn help_out(&mut self, candidate: ReplicaId, last: LogPos) {
         let is_former_voter = !self.is_voter && !self.cannot_lead() && self.membership.is_voter(candidate);
         if self.can_supply(last) {
@@ -660,11 +663,12 @@ impl Core {
 
     pub(super) fn on_timeout_now(&mut self, from: ReplicaId) {
         if self.willingness == Willingness::Unwilling || self.machine_is_unavailable() {
-            // Declining keeps leadership from circling between hosts that are unfit to lead. The reply saves the leader
-            // from waiting for its timeout.
+            // Declining the transfer keeps leadership from being passed back and forth between hosts that are unfit to
+            // lead. The reply saves the leader from waiting for its timeout.
             let body = Body::HeartbeatResponse { read_round: 0, overloaded: true, delegated: self.is_delegated() };
             self.send_early(from, self.term, body);
-            // The reply above also pauses replication, so a second reply resumes replication.
+            // The reply above claims an overload, which also makes the leader pause replication. A second, normal reply
+            // makes the leader resume.
             return self.respond_to_heartbeat(from, 0);
         }
         // Only this replica's leader, or a leader of a later term, can tell the replica to campaign.

@@ -53,7 +53,8 @@ impl Core {
         }
         self.hear_leader(from)?;
         if self.guard != Guard::None {
-            // The leader may send no heartbeat while entries flow, so an append must trigger the snapshot request too.
+            // The leader may send no heartbeat while it is sending entries, so an append must trigger the snapshot
+            // request too.
             self.ask_for_snapshot(from);
         }
         if self.has_lost_log() {
@@ -81,8 +82,8 @@ impl Core {
         }
         if self.overloaded && runs.last().is_some_and(|r| self.first_new(r).is_some()) {
             sometimes!("append-without-room");
-            // The host has no capacity for entries. The matched prefix still counts, and the commit index can advance
-            // over it.
+            // The host has no capacity for entries. The log is still known to match the leader's through `prev`, so the
+            // commit index can advance that far.
             self.verified = self.verified.max(prev.index);
             self.learn_commit(commit);
             self.send_held(from, Body::AppendPaused { matched: prev.index });
@@ -98,8 +99,8 @@ impl Core {
     }
 
     /// Fails if an append contradicts the committed entries. Such a leader could never advance this replica, whose
-    /// reads would meanwhile show another history. By log matching, it is enough to compare the last entry of the
-    /// append that is committed locally.
+    /// reads would meanwhile return data that conflicts with the leader's log. By log matching, it is enough to compare
+    /// the last entry of the append that is committed locally.
     #[cold]
     fn check_committed(&self, from: ReplicaId, prev: LogPos, runs: &[Run]) -> Result<(), Violation> {
         let run = runs.iter().rfind(|run| run.first() <= self.commit);
@@ -135,8 +136,8 @@ impl Core {
         Ok(())
     }
 
-    /// The first index at which the run has an entry that the log lacks, or holds with another term. Entries with equal
-    /// index and term are equal, so the comparison covers a whole term at a time and reads no entry.
+    /// The first index at which the run has an entry that the log lacks, or stores with a different term. Entries with
+    /// equal index and term are equal, so it is enough to compare term boundaries, without reading any entry.
     fn first_new(&self, run: &Run) -> Option<Index> {
         match self.log.term_end(run.first()) {
             Some((term, end)) if term == run.term() => (end < run.last()).then(|| end.next()),
@@ -144,8 +145,8 @@ impl Core {
         }
     }
 
-    /// Queues an acknowledgement, held until the log is durable. Consecutive acknowledgements to the same leader are
-    /// merged.
+    /// Queues an acknowledgement, which is sent only once the log is durable. Consecutive acknowledgements to the same
+    /// leader are merged.
     #[inline(always)]
     fn accept(&mut self, to: ReplicaId, matched: Index) {
         let term = self.term;
@@ -188,8 +189,8 @@ impl Core {
                 return Ok(());
             }
         }
-        // A heartbeat's commit index never exceeds what this replica acknowledged in this term. So a shorter log has
-        // lost entries.
+        // A heartbeat's commit index never exceeds what this replica acknowledged in this term. So if the local log
+        // ends before that index, it has lost acknowledged entries.
         let last = self.log.last().index;
         if commit > last {
             return Err(Violation::CommitPastLog { from, commit, last });
@@ -209,8 +210,8 @@ impl Core {
         matches!(self.guard, Guard::LostLog { .. })
     }
 
-    /// Requests a snapshot that either covers all acknowledged entries, or is recent enough for the local log to
-    /// continue it.
+    /// Requests a snapshot from the leader. If the log was lost, the snapshot must include all acknowledged entries.
+    /// Otherwise it must be recent enough that the local log has all the entries after it.
     #[inline(never)]
     pub(super) fn ask_for_snapshot(&mut self, leader: ReplicaId) {
         if self.outbox.held.iter().any(|m| m.to == leader && matches!(m.body, Body::SnapshotNeeded { .. })) {
@@ -273,8 +274,8 @@ impl Core {
         }
         if here == Some(pos.term) {
             sometimes!("snapshot-of-what-the-log-has");
-            // The log has every entry that the snapshot covers, and maybe later entries that this replica has
-            // acknowledged.
+            // The log has every entry that the snapshot includes, and maybe later entries that this replica has
+            // acknowledged. So keep the log, and only advance the commit index.
             self.verified = self.verified.max(pos.index);
             self.commit_to(pos.index);
             self.accept(from, self.commit);
@@ -298,8 +299,8 @@ impl Core {
         kind.is_some_and(|kind| (kind == ReplicaKind::Witness) != self.is_witness)
     }
 
-    /// Recovers the state machine from a snapshot within the log. The log is kept, since later entries may be
-    /// acknowledged.
+    /// Recovers the state machine from a snapshot whose last entry is also in the local log. The log is kept, since
+    /// this replica may have acknowledged later entries.
     fn recover_machine(&mut self, meta: SnapshotMeta) {
         let pos = meta.pos;
         self.verified = self.verified.max(pos.index);

@@ -15,11 +15,13 @@
 //!   seen C, possibly in pieces, and recognised it by origin and sequence numbers. A snapshot that covers n completes
 //!   the pending proposals with an unknown outcome before anything else is handed out.
 //!
-//! A reply stays true, so replies can be late, repeated or reordered, and lost requests are retried. A fenced run is
-//! dropped without a rejection, because it may be a late duplicate of a run in the log.
+//! What a `ForwardsClosed` reply states never becomes false, so replies can be late, repeated or reordered, and lost
+//! requests are retried. A fenced run is dropped without a rejection, because it may be a late duplicate of a run in
+//! the log.
 //!
-//! Invariants: a fence only rises, and lasts until this replica stops leading in this term. Proposers that never ask
-//! cost nothing. The caller tracks pending proposals and decides when to close them.
+//! Invariants: a proposer's *fence*, the sequence number below which its proposals are closed, only increases, and
+//! lasts until this replica stops leading in this term. The leader stores nothing for proposers that never ask to close
+//! proposals. The caller tracks pending proposals and decides when to close them.
 
 use super::output::ClosedForwards;
 use super::{Core, Role};
@@ -47,7 +49,8 @@ impl Emptied for Fences {
 }
 
 impl Fences {
-    /// Raises the proposer's fence. Returns false if the table is full.
+    /// Raises the sequence numbers below which the proposer's forwarded proposals are dropped. Returns false if the
+    /// proposer is new and the table of fences is full.
     fn raise(&mut self, from: ReplicaId, forwards: Forwards) -> bool {
         let fences = &mut self.0;
         match fences.iter().position(|(replica, fence)| (*replica, fence.start) == (from, forwards.start)) {
@@ -82,12 +85,12 @@ impl Core {
         }
     }
 
-    /// Whether this forwarded run is closed.
+    /// Whether this forwarded run must be dropped, because its proposer has asked the leader to stop accepting it.
     pub(super) fn is_fenced_forward(&self, run: &Run) -> bool {
         if self.fences.is_emptied() || plant::is("closed-forward-appended") {
             return false;
         }
-        // A run is sent and closed as a whole, so its first entry decides.
+        // A run is forwarded and fenced as a whole, so it is enough to check the sequence number of its first entry.
         let first = run.entries().next();
         let fenced = first.is_some_and(|e| self.fences.has(run.origin(), run.has_config(), e.sequence));
         sometimes!(fenced, "forwarded-run-comes-after-it-was-closed");

@@ -1,9 +1,9 @@
 //! Lease reads: a leader that a quorum has confirmed serves reads alone for a while, because later leaders wait for the
 //! lease to end.
 //!
-//! A control entry sets the duration, and snapshots carry it. A lease begins when the confirmed request was *made*, and
-//! ends early by an eighth of its duration. That margin allows clock rates to differ by an eighth. Votes do not depend
-//! on leases.
+//! A control entry sets the duration, and snapshots carry it. A lease begins when the leader *requested* the quorum's
+//! confirmation, and ends early by an eighth of its duration. That margin allows clock rates to differ by an eighth.
+//! Votes do not depend on leases.
 //!
 //! Invariants:
 //! - After its election, a leader waits before it commits anything, and so before it serves a read. The wait is the
@@ -64,7 +64,7 @@ impl Run {
 }
 
 impl Core {
-    /// Whether reads may be served by a lease, or the group's setting differs from the configured setting.
+    /// Whether reads may be served by a lease, or this replica is configured to propose a lease duration.
     pub fn uses_leases(&self) -> bool {
         self.lease.nanos > 0 || self.config.lease_nanos > 0
     }
@@ -101,7 +101,7 @@ impl Core {
         if self.wants_other_lease() && self.refuses_change().is_none() {
             self.note_request(now);
             let mut chunk = RunBuilder::new();
-            // No request has this origin and sequence number.
+            // No client request has this origin and sequence number, so the entry cannot be mistaken for one.
             chunk.push_control(ControlKind::Lease, u64::MAX, &self.config.lease_nanos.to_le_bytes());
             self.lease.appended = self.append_own(&mut chunk, Origin { replica: self.id, start: 0 });
         }
@@ -142,7 +142,8 @@ impl Core {
         }
     }
 
-    /// Called before `TimeoutNow` is sent. That message may arrive at any later time.
+    /// Called before `TimeoutNow` is sent. That message may start an election at any later time, so the leader uses no
+    /// lease for the rest of its term.
     pub(super) fn give_up_lease(&mut self) {
         if self.config.leases && !plant::is("lease-kept-after-a-transfer") {
             self.lease.is_given_up = true;
@@ -175,7 +176,7 @@ impl Core {
         self.lease.get()?.wait.map(|(_, end)| end)
     }
 
-    /// Shortens the lease wait if more lease settings are known now, and commits if the wait is over.
+    /// Shortens the lease wait if more lease settings are known now, and advances the commit index if the wait is over.
     #[inline]
     pub(super) fn review_lease_wait(&mut self) {
         if let Some((elected, _)) = self.lease.wait {
@@ -198,7 +199,8 @@ impl Core {
         later.map_or(LEASE_NANOS_MAX, |later| later.max(self.lease.nanos))
     }
 
-    /// See [`Core::hash_timeless`]. Between two inputs, either a whole lease duration or a negligible time must pass.
+    /// See [`Core::hash_timeless`]. The hash is valid only if, between two inputs, either a whole lease duration or a
+    /// negligible time passes.
     #[cfg(feature = "model")]
     pub(super) fn hash_lease<H: std::hash::Hasher>(&self, lease: &Lease, state: &mut H) {
         use std::hash::Hash;

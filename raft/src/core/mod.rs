@@ -79,7 +79,7 @@ pub struct Restored {
     pub start: LogPos,
     /// The last entry; `start` when there is none.
     pub last: LogPos,
-    /// The first entry of every term of the kept log, in order.
+    /// The position of the first entry of each term in the retained log, in order.
     pub terms: Vec<LogPos>,
     /// A suffix of the log to cache. Older entries are fetched on demand.
     pub runs: Vec<Run>,
@@ -102,13 +102,14 @@ pub enum Guard {
     None,
     /// The state machine cannot be recovered locally: no snapshot is readable, or a committed entry that it needs is
     /// corrupt. The hard state and the log's indexes and terms are intact. The replica votes and acknowledges, but does
-    /// not serve reads or hand out entries. The replica leads only to supply a log that no other candidate has.
+    /// not serve reads or hand out entries. The replica leads only in order to replicate entries that no other
+    /// candidate has.
     NeedsSnapshot {
-        /// The corrupt entry, or zero. The snapshot must cover this index.
+        /// The index of the corrupt entry, or zero. The snapshot must include the entry at this index.
         through: Index,
     },
-    /// The log lost entries whose acknowledgements may have been counted, so the replica neither votes nor
-    /// acknowledges. The hard state must be intact: otherwise the replica must be replaced under a new ID.
+    /// The log lost entries whose acknowledgements a leader may have counted towards a quorum, so the replica neither
+    /// votes nor acknowledges. The hard state must be intact: otherwise the replica must be replaced under a new ID.
     LostLog {
         /// The last index that this replica may have acknowledged. An older snapshot does not help.
         through: Index,
@@ -157,8 +158,8 @@ fn reserve_first(messages: &mut Vec<Message>, capacity: usize) {
 struct Outbox {
     early: Vec<Message>,
     held: Vec<Message>,
-    /// The newest held message, if it is an acknowledgement. Storing it here saves an allocation in most rounds of a
-    /// follower.
+    /// The newest of the messages that wait for a durable write, if that message is an acknowledgement. Storing it here
+    /// instead of in `held` saves an allocation in most rounds of a follower.
     ack: Option<Ack>,
     cold: LazyBox<ColdOutput>,
 }
@@ -215,17 +216,17 @@ impl Emptied for ColdOutput {
     }
 }
 
-/// Entries on the way to the state machine.
+/// Tracks how far the committed entries have been handed out to the state machine and applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct ApplyCursor {
-    /// The last index that was handed out.
+    /// The last index that was returned to the caller to be applied.
     handed: Index,
     /// The applied index that this replica started with, or a later index that the state machine has reported.
     applied: Index,
     /// The highest index that the state machine has reached since this replica started. The replica refuses to recover
     /// from a snapshot below this index.
     reached: Index,
-    /// The last index that a replica without state has scanned for membership changes, or zero.
+    /// The last index that was scanned for membership changes while the state machine's state is lost, or zero.
     scanned: Index,
     /// The first index of the last read of evicted entries from disk.
     cold_from: Index,
@@ -252,8 +253,8 @@ pub struct Core {
     membership: Arc<Membership>,
     /// Whether this replica is a voter of `membership`, in either the incoming or the outgoing set.
     is_voter: bool,
-    /// Fixed for the replica's lifetime, because its log either has payloads or not. No membership change affects this
-    /// flag.
+    /// Fixed for the replica's lifetime, because a witness's log lacks the payloads that any other role needs. No
+    /// membership change affects this flag.
     is_witness: bool,
     guard: Guard,
     /// The state machine's applied index at startup. The replica does not campaign with a shorter log.
@@ -267,7 +268,7 @@ pub struct Core {
     /// This replica is unwilling to lead, but has seen a candidate with an older log. So the group may need it as
     /// leader.
     is_needed: bool,
-    /// The last index at which the log may hold a config entry that is not in effect.
+    /// The highest index at which the log may contain a membership change that is not in effect yet.
     pending_change: Index,
     /// The start of the election timeout; for a leader, the start of the check-quorum interval.
     election_base: Time,
@@ -280,12 +281,13 @@ pub struct Core {
     leader_commit: Index,
     /// Leader: the members, by id.
     peers: Vec<Progress>,
-    /// Leader: messages may be due to members at the end of the round.
+    /// Leader: there may be messages to send to members at the end of the round.
     dirty: bool,
-    /// This replica was removed or has no state, but the other members may need it to lead once more.
+    /// This replica was removed or has lost its state machine's state, but the other members may need it to lead once
+    /// more.
     asked_to_help: bool,
-    /// Leader: this replica was elected although it was removed or has no state. It leads only until the other members
-    /// know what is committed.
+    /// Leader: this replica was elected although it was removed or has lost its state machine's state. It leads only
+    /// until the other members know what is committed.
     helps_out: bool,
     /// Leader: the target of the leader transfer in progress.
     transferee: Option<ReplicaId>,
@@ -507,7 +509,7 @@ impl Core {
         self.now = self.now.max(now);
     }
 
-    /// The last sealed term and vote, which the disk holds once all in-flight batches are durable.
+    /// The last sealed term and vote, which will be on disk once all in-flight batches are durable.
     pub fn sealed_vote(&self) -> (Term, ReplicaId) {
         let Ballot { term, vote } = self.durability.sealed_ballot();
         (term, vote)
@@ -562,7 +564,7 @@ impl Core {
     #[inline(always)]
     pub fn prefetch_heap(&self) {
         if !self.peers.is_empty() {
-            // A constant length needs no loop.
+            // Prefetching a constant number of bytes compiles to code without a loop.
             crate::prefetch::prefetch_range(self.peers.as_ptr().addr(), MEMBERS_USUAL * size_of::<Progress>());
             self.peers.iter().skip(MEMBERS_USUAL).for_each(crate::prefetch::prefetch);
         }
@@ -603,8 +605,9 @@ impl Core {
         self.log.evict(self.needed_after(), bytes_max);
     }
 
-    /// Entries after this index must stay cached, because they are not durable or not applied. A replica that lost its
-    /// state applies nothing until it has a snapshot. It then reads its log from disk, as a spilling replica does.
+    /// Entries after this index must stay cached, because they are not durable or not applied. A spilling replica, and
+    /// a replica that has lost its state, need not cache committed, durable entries: they read those entries from disk
+    /// when they can apply them.
     #[inline]
     fn needed_after(&self) -> Index {
         let applied = if self.guard == Guard::None && !self.spills() { self.apply.applied } else { self.commit };
@@ -639,8 +642,8 @@ impl Core {
         self.overloaded = overloaded;
     }
 
-    /// Sets whether the host should lead. The replica still votes, and leads until the caller moves its leadership with
-    /// [`Core::hand_over`]. A change may advance the deadline.
+    /// Sets whether this replica should lead, given the health of its host. The replica still votes, and leads until
+    /// the caller moves its leadership with [`Core::hand_over`]. A change may move the core's deadline earlier.
     pub fn set_willingness(&mut self, willingness: Willingness) {
         (self.willingness, self.is_needed) = (willingness, false);
     }
@@ -653,7 +656,8 @@ impl Core {
     }
 
     /// Reports that the state machine's state is lost and cannot be recovered locally. The replica then behaves as if
-    /// started with [`Guard::NeedsSnapshot`]: entries handed out so far are void, but its acknowledgements stand.
+    /// started with [`Guard::NeedsSnapshot`]: the entries handed out so far no longer count as applied, but its
+    /// acknowledgements of entries remain valid.
     pub fn lose_machine(&mut self, now: Time) {
         self.set_time(now);
         self.need_snapshot(Index::ZERO);
@@ -710,7 +714,8 @@ impl Core {
         self.outbox.held.push(Message { from: self.id, to, term: self.term, body });
     }
 
-    /// Queues the acknowledgement in `Outbox::ack`, so that other held messages can follow it.
+    /// Moves the pending acknowledgement from `Outbox::ack` to `Outbox::held`, so that later messages are queued after
+    /// it.
     #[inline]
     fn queue_ack(&mut self) {
         if let Some(ack) = self.outbox.ack.take() {

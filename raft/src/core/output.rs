@@ -12,8 +12,8 @@ use smallvec::SmallVec;
 pub struct Output {
     /// Messages to send at once, because they depend on no pending write.
     pub early: Vec<Message>,
-    /// Messages to send once `token`'s batch is durable. Everything that the core accepted before it created these
-    /// messages is then durable too.
+    /// Messages to send once `token`'s batch is durable. Every change to the log, term or vote that the core made
+    /// before it created these messages is then durable too.
     pub held: Vec<Message>,
     /// What to make durable now.
     pub persist: Option<Persist>,
@@ -34,8 +34,8 @@ pub struct Output {
     pub refused: Vec<RefusedForward>,
     /// Replies to [`crate::Core::close_forwards`].
     pub closed: Vec<ClosedForwards>,
-    /// Members that need a snapshot. Each is reported once, until [`crate::Core::snapshot_sending`] or
-    /// `snapshot_finished`.
+    /// Members that need a snapshot. Each member is reported once, and not again before a call of
+    /// [`crate::Core::snapshot_sending`] or `snapshot_finished`.
     pub snapshots_wanted: Vec<ReplicaId>,
     /// Reads of evicted entries that the caller must perform, and complete with [`crate::Core::fetched`].
     pub fetches: Vec<Fetch>,
@@ -102,7 +102,7 @@ impl Output {
 /// What to make durable, in this order: `install`, `cut_tail`, `runs`. The hard state is written together with them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Persist {
-    /// Term, vote and commit. Always given.
+    /// The term, vote and commit index. Present in every write, even if they are unchanged.
     pub hard_state: HardState,
     /// Removes the entries from this index on.
     pub cut_tail: Option<Index>,
@@ -115,7 +115,7 @@ pub struct Persist {
 /// The answer to [`crate::Core::read_index`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadReady {
-    /// The number of the request.
+    /// The number with which the caller identified the read request.
     pub context: u64,
     /// The index that must be applied before reading. `None` if the read cannot be served: retry with a new context.
     pub index: Option<Index>,
@@ -140,7 +140,7 @@ pub struct ClosedForwards {
     pub term: Term,
     /// The forwarded proposals of this replica that were closed.
     pub forwards: Forwards,
-    /// The last index that may hold a closed proposal.
+    /// The last index at which the leader may have appended one of the closed proposals.
     pub end: Index,
 }
 
@@ -268,7 +268,7 @@ pub enum RefusedWhy {
         /// The current term.
         current: Term,
     },
-    /// A witness takes no proposals.
+    /// This replica is a witness, and a witness accepts no proposals.
     #[error("this replica is a witness: propose on another replica")]
     Witness,
     /// Too many entries are uncommitted.

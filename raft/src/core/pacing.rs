@@ -2,8 +2,8 @@
 //! attempts to replicate to a member that makes no progress. Used only if `CoreConfig::paced` is set.
 //!
 //! A member that is up to date gets small appends at once. A member that lags, or has many bytes in flight, is *paced*
-//! until it has been sent the whole log. After each output the caller asks for the member's [`Demand`], and decides
-//! when to serve that demand.
+//! until it has been sent the whole log: the caller then decides when the member gets entries. After each output the
+//! caller asks for the member's [`Demand`], and decides when to serve that demand.
 //!
 //! Invariant: pacing only delays entries. Heartbeats and commit indexes never wait for the caller, nor do the empty
 //! appends that detect losses.
@@ -41,15 +41,15 @@ impl Core {
         self.peers.iter().filter(|p| p.is_paced() && self.demand(p.id).is_some()).map(|p| p.id)
     }
 
-    /// The progress of a member from which acknowledgements can be expected. An overloaded member is not probed, so
-    /// the loss of its appends would go unnoticed.
+    /// The member's replication progress, or `None` if no acknowledgements can be expected from the member. An
+    /// overloaded member is not probed, so the loss of its appends would go unnoticed.
     pub fn replicating(&self, to: ReplicaId) -> Option<&Progress> {
         let is_present = !self.is_gone(to) && !self.lagging().contains(&to);
         let peer = self.progress(to).filter(|p| is_present && p.state == ProgressState::Replicate);
         peer.filter(|p| !p.overloaded && !self.is_unresponsive(p))
     }
 
-    /// What the member needs, if it waits for the caller.
+    /// What the member needs next, if it is paced and is waiting for the caller to read or send its entries.
     pub fn demand(&self, to: ReplicaId) -> Option<Demand> {
         let peer = self.replicating(to).filter(|p| p.is_paced() && !p.is_blocked() && !p.is_full(self.bounds()))?;
         let is_in_log = self.log.start().index < peer.next && peer.next <= self.last_for(self.peer(to)?);
@@ -98,7 +98,8 @@ impl Core {
         self.log.entries(peer.next, self.last_for(at), bytes_max.min(self.config.append_bytes_max))
     }
 
-    /// Counts an attempt that did not advance the member, and doubles the wait before the next attempt.
+    /// Records a replication attempt that did not advance the member's log. After the first few failures, doubles the
+    /// wait before the next attempt.
     pub(super) fn attempt_failed(&mut self, at: usize) {
         if !self.config.paced {
             return;
@@ -114,7 +115,8 @@ impl Core {
         }
     }
 
-    /// Counts a periodic heartbeat, and frees the entries that were read for a member that has stopped responding.
+    /// Counts a periodic heartbeat as unanswered, and frees the entries that were read for a member that has stopped
+    /// responding.
     pub(super) fn count_heartbeat(&mut self, at: usize) {
         self.peers[at].unanswered = self.peers[at].unanswered.saturating_add(self.config.paced.into());
         if self.is_unresponsive(&self.peers[at]) {
@@ -122,22 +124,23 @@ impl Core {
         }
     }
 
-    /// Marks a member as unresponsive. A member on a suspected host gets no heartbeats, so unanswered heartbeats cannot
-    /// mark it.
+    /// Marks a member as unresponsive. A member on a suspected host gets no heartbeats, so the count of unanswered
+    /// heartbeats would never show that it is unresponsive.
     pub(super) fn mark_unresponsive(&mut self, at: usize) {
         self.peers[at].unanswered = if self.config.paced { u16::MAX } else { 0 };
         drop(self.peers[at].cold.take());
     }
 
-    /// When a member responds again, the appends in flight to it were probably lost, and it would reject later appends.
-    /// So the member counts as unresponsive until it has responded to an append.
+    /// When an unresponsive member answers a heartbeat again, the appends in flight to it were probably lost, and it
+    /// would reject later appends. So the member counts as unresponsive until it has responded to an append.
     pub(super) fn count_heartbeat_response(&mut self, at: usize) {
         if self.peers[at].inflight() == 0 || !self.is_unresponsive(&self.peers[at]) {
             self.count_response(at);
         }
     }
 
-    /// Counts a response. A member that responds again may have been repaired, so it is retried at once.
+    /// Records a response from the member. An unresponsive member that responds again may have been repaired, so
+    /// replication to it is retried without backoff.
     #[inline]
     pub(super) fn count_response(&mut self, at: usize) {
         if self.is_unresponsive(&self.peers[at]) {

@@ -72,7 +72,8 @@ impl Inflights {
             let acknowledged = self.sent.iter().take_while(|(last, _)| *last <= index).count();
             self.bytes -= self.sent.drain(..acknowledged).map(|(_, bytes)| u64::from(bytes)).sum::<u64>();
         }
-        // After a backlog, return to inline storage, which costs no cache miss.
+        // Once a backlog of appends is acknowledged, move the list from the heap back to inline storage, to avoid a
+        // cache miss.
         if self.sent.is_empty() && self.sent.capacity() > 2 * SENT_INLINE {
             self.sent.shrink_to_fit();
         }
@@ -102,11 +103,11 @@ pub struct Progress {
     pub(super) state: ProgressState,
     /// The highest commit index sent to the member. Lowered if the member may not have been able to adopt that index.
     pub(super) sent_commit: Index,
-    /// A probe is in flight or the window is full: wait for an append or heartbeat response.
+    /// A probe is in flight or the limit on in-flight appends is reached: wait for an append or heartbeat response.
     pub(super) paused: bool,
     /// The member answered since this flag was last cleared.
     pub(super) active: bool,
-    /// When entries were last sent, and last newly acknowledged.
+    /// When entries were last sent to the member, and when the member last acknowledged new entries.
     pub(super) sent_at: Time,
     pub(super) acked_at: Time,
     /// A periodic heartbeat is unanswered. The heartbeat's response makes the leader retry appends that may be lost.
@@ -127,21 +128,23 @@ pub struct Progress {
     pub(super) witness: bool,
     /// The member's host has no capacity, so the member gets no entries until it reports otherwise.
     pub(super) overloaded: bool,
-    /// The lowest index that a snapshot for the member must cover. Either the member requested this index, or the
+    /// The lowest index at which a snapshot for the member may end. Either the member requested this index, or the
     /// leader cannot read the entry at this index.
     pub(super) snapshot_floor: Index,
-    /// The member lost its state but not its log, so replication continues while it awaits and receives a snapshot.
+    /// The member lost its state machine's state but not its log, so replication continues while it awaits and receives
+    /// a snapshot.
     pub(super) keeps_log: bool,
     /// A snapshot is being sent to the member.
     pub(super) is_sent_snapshot: bool,
     /// The number of periodic heartbeats since the member's last response. This field, `failures` and `backoff` are
     /// counted only if replication is paced.
     pub(super) unanswered: u16,
-    /// The failed attempts since `matched` last advanced.
+    /// The number of failed replication attempts since `matched` last advanced.
     pub(super) failures: u8,
-    /// The heartbeat intervals until the next attempt.
+    /// The number of heartbeat intervals to wait before the next replication attempt.
     pub(super) backoff: u8,
-    /// The member has left failure detection to its host, as far as the leader knows.
+    /// As far as the leader knows, the member has stopped its election timer and relies on its host to detect the
+    /// leader's failure.
     pub(super) delegated: bool,
     /// The member has answered a heartbeat of this leader.
     pub(super) has_answered: bool,
@@ -180,7 +183,7 @@ impl Progress {
             backoff: 0,
             delegated: false,
             has_answered: false,
-            // Only an added member starts as active.
+            // `active` is initially true only for a member that this leader has added, so here it also means "added".
             last_contact: LastContact::never(active),
             pacing: if paced { Pacing::Exempt } else { Pacing::Off },
             inflights: Inflights::default(),
@@ -207,7 +210,8 @@ impl Progress {
         self.active
     }
 
-    /// Whether the member has left failure detection to its host, as far as the leader knows.
+    /// Whether, as far as the leader knows, the member has stopped its election timer and relies on its host to detect
+    /// the leader's failure.
     pub fn is_delegated(&self) -> bool {
         self.delegated
     }
@@ -222,7 +226,7 @@ impl Progress {
         self.is_blocked() || self.cold.ticket.is_some()
     }
 
-    /// Whether sending is paused for a reason other than a cold read.
+    /// Whether sending is paused for a reason other than a pending read of the member's entries from disk.
     pub(super) fn is_blocked(&self) -> bool {
         self.paused
             || self.backoff > 0
@@ -287,7 +291,7 @@ impl Progress {
         self.paused = false;
         self.snapshot_wanted = false;
         self.owes_empty = false;
-        // Any pending read no longer starts at `next`.
+        // The change of state may move `next`, so discard any disk read of the entries at the old `next`.
         self.cold = LazyBox::default();
         if state != ProgressState::Replicate {
             self.set_paced(true);
@@ -296,8 +300,8 @@ impl Progress {
     }
 
     pub(super) fn become_probe(&mut self) {
-        // If the snapshot arrived, its index is a better guess than the last match. If not, the member rejects the
-        // probe.
+        // If the snapshot arrived, its index is a better guess of where the logs agree than `matched`. If not, the
+        // member rejects the probe.
         let floor = match self.state {
             ProgressState::Snapshot { pending } => pending,
             _ => Index::ZERO,
@@ -318,7 +322,7 @@ impl Progress {
         self.sent_commit = pending;
     }
 
-    /// Falls back to probing from the last match after a failed snapshot.
+    /// Falls back to probing from `matched` after a failed snapshot.
     pub(super) fn snapshot_failed(&mut self) {
         self.state = ProgressState::Snapshot { pending: Index::ZERO };
         self.become_probe();
@@ -356,7 +360,7 @@ impl Progress {
         self.set_paced(true);
     }
 
-    /// Records a match through `index`. Returns whether `matched` advanced.
+    /// Records that the member's log matches the leader's through `index`. Returns whether `matched` advanced.
     pub(super) fn acknowledged(&mut self, index: Index) -> bool {
         if index <= self.matched {
             return false;
@@ -375,8 +379,9 @@ impl Progress {
     pub(super) fn settle(&mut self, start: Index) {
         match self.state {
             ProgressState::Probe => self.become_replicate(),
-            // The leader's log now continues the member's log, whichever snapshot the member installed. Waiting for the
-            // pending index would strand a member that got its snapshot from another replica.
+            // The leader's log now has all the entries that the member still needs, whichever snapshot the member
+            // installed. Waiting for the pending index would strand a member that got its snapshot from another
+            // replica.
             ProgressState::Snapshot { .. } if self.matched >= start => {
                 sometimes!("follower-needs-its-snapshot-no-more");
                 self.is_sent_snapshot = false;
@@ -398,7 +403,8 @@ impl Progress {
             }
             self.become_probe();
             if self.is_paced() {
-                // Acknowledgements may have been lost too. The probe is empty, so a wrong guess costs little.
+                // Acknowledgements may have been lost too, so probe at the member's hint instead of at `matched`. The
+                // probe has no entries, so a wrong guess costs little.
                 self.next = self.next.max(rejected.min(hint.next()));
             }
             return true;
@@ -415,7 +421,7 @@ impl Progress {
     }
 
     /// Whether entries flow to the member and its acknowledgements flow back, both within the last `nanos` nanoseconds.
-    /// Entries alone prove nothing: they may be queued behind other entries.
+    /// Having sent entries does not prove that the member received them: they may be queued behind other entries.
     pub(super) fn flows(&self, now: Time, nanos: u64) -> bool {
         let recent = |at: Time| !at.is_zero() && now.nanos_since(at) < nanos;
         self.state == ProgressState::Replicate && !self.paused && recent(self.sent_at) && recent(self.acked_at)

@@ -2,11 +2,11 @@
 //!
 //! Pending promotions are stored in the membership, so they survive leader changes. A learner has caught up when it
 //! receives, within one election timeout, all entries that the leader had at the start of a *round*. The entries added
-//! since then take no longer, so the promotion delays commits less than an election would.
+//! since then take no longer to replicate, so the promotion delays commits less than an election would.
 //!
-//! The log is not enough: a learner acknowledges a snapshot before it has recovered from the snapshot, and that
-//! recovery may never succeed. So the leader also asks for the learner's applied index, with [`Body::Check`], which
-//! every release answers.
+//! An up-to-date log is not enough: a learner acknowledges a snapshot before it has recovered from the snapshot, and
+//! that recovery may never succeed. So the leader also asks for the learner's applied index, with [`Body::Check`],
+//! which every release of Longboat answers.
 //!
 //! Invariants: a promotion is proposed like any other change, only when no change is pending. A promotion is never
 //! proposed twice: it stays pending until it takes effect, and is then removed from the membership.
@@ -30,7 +30,8 @@ pub(super) struct Round {
     learner: ReplicaId,
     target: Index,
     since: Time,
-    /// Set until the learner has confirmed that it has the state.
+    /// The pending query for the learner's applied index. `None` once the learner has confirmed that it has the state
+    /// machine's state.
     check: Option<StateCheck>,
 }
 
@@ -164,7 +165,8 @@ impl Core {
     }
 
     fn promote(&mut self, learner: ReplicaId, replaces: Option<ReplicaId>) -> bool {
-        // The location is left empty, so the change keeps whichever location is recorded when it takes effect.
+        // The member's host and store are left empty, so the change keeps whichever host and store are recorded when it
+        // takes effect.
         let mut change = ConfigChange::add_voter(learner, Default::default());
         // The voter to replace may have been removed or demoted since the promotion was requested.
         if let Some(old) = replaces.filter(|old| self.membership.voters.contains(old)) {

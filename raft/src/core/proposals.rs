@@ -70,7 +70,8 @@ impl Core {
         }
         match self.leader {
             Some(to) => {
-                // The term identifies the intended leader, which assigns the index.
+                // The run's term identifies the leader that may append the run. The index is zero, because that leader
+                // assigns it.
                 let run = chunk.seal(self.term, Index::ZERO, origin);
                 self.send_early(to, Term::ZERO, Body::Forward(run));
                 Ok(Proposed::Forwarded { to })
@@ -130,8 +131,8 @@ impl Core {
         None
     }
 
-    /// The reason why this leader currently rejects all membership changes, if any. A full host still accepts changes,
-    /// because a change may reduce its load.
+    /// The reason why this leader currently rejects all membership changes, if any. An overloaded host still accepts
+    /// changes, because a change may reduce its load.
     pub(super) fn refuses_change(&mut self) -> Option<RefusedWhy> {
         if self.transferee.is_some() {
             sometimes!("proposal-during-a-transfer");
@@ -174,7 +175,8 @@ impl Core {
 
     /// Handles proposals that another replica has forwarded.
     pub(super) fn on_forward(&mut self, from: ReplicaId, run: &Run) {
-        // A fenced run needs no rejection: its proposer requested the fence.
+        // The run may be fenced: its proposer has asked the leader to stop accepting it. Such a run is dropped without
+        // a rejection.
         if run.is_stripped() || self.is_fenced_forward(run) {
             self.dropped += 1;
             return;

@@ -49,9 +49,9 @@ pub(super) enum Phase {
     /// Timers run.
     #[default]
     Awake,
-    /// Leader: the request is sent, or held until the commit index is durable.
+    /// Leader: the request is sent, or waits until the commit index is durable.
     Asking { since: Time },
-    /// Follower: has agreed, and quiesces once its response is released.
+    /// Follower: has agreed to quiesce, and does so once its response, which waits for a disk write, is sent.
     Agreeing,
     /// No timers run, and no messages are sent.
     Quiesced,
@@ -71,7 +71,7 @@ struct Activity {
 struct PeerLists {
     /// Leader: the members that were asked to quiesce in this round, and whether each has agreed.
     asked: Vec<(ReplicaId, bool)>,
-    /// Leader: members that were left out of this round.
+    /// Leader: the absent members that were not asked to quiesce in this round.
     lagging: Vec<ReplicaId>,
     /// Members on suspected hosts.
     suspected: Vec<ReplicaId>,
@@ -92,7 +92,8 @@ impl Emptied for PeerLists {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct QuiesceState {
     pub(super) phase: Phase,
-    /// The latest round in this term that was started (leader) or received (follower).
+    /// The number of the latest quiesce round in this term that this replica started as leader or was asked to join as
+    /// follower.
     round: u64,
     activity: Activity,
     /// Leader: when `activity` last changed.
@@ -115,7 +116,7 @@ impl QuiesceState {
         self.save_commit = false;
     }
 
-    /// Wakes on a change of role or term. Round numbers restart in a new term.
+    /// Wakes the replica on a change of role or term. Round numbers restart in a new term.
     pub(super) fn reset(&mut self, new_term: bool, now: Time) {
         self.phase = Phase::Awake;
         self.idle_since = now;
@@ -222,7 +223,8 @@ impl Core {
             _ => return,
         }
         self.delegation.changed = true;
-        // The leader does not delay its witnesses for an absent voter, so entries may now be due to a witness.
+        // The leader does not hold entries back from its witnesses to wait for an absent voter, so a witness may now
+        // have entries to receive.
         self.dirty |= self.has_witness_peer();
         if self.config.delegates {
             self.on_member_suspected(replica, suspected);
@@ -248,7 +250,8 @@ impl Core {
         match self.role {
             Role::Leader => {
                 if self.progress(replica).is_some_and(|p| p.delegated) {
-                    // Until now, the heartbeats of the member's host counted as contact with the member.
+                    // While the member was delegated, its host's heartbeats counted as contact with the member. So
+                    // record the present time as the last contact.
                     self.note_contact(replica);
                 }
                 self.peers.iter_mut().for_each(|p| p.delegated &= p.id != replica);
@@ -321,7 +324,8 @@ impl Core {
             self.delegation.changed = true;
         }
         match body {
-            // Late responses need no action: their sender is either quiesced too or will send something else.
+            // A late response need not wake this replica: its sender is either quiesced too, or will send another
+            // message that wakes it.
             Body::QuiesceResponse { .. } | Body::HeartbeatResponse { .. } | Body::AppendAccepted { .. } => {}
             // The handlers of these messages decide whether to wake the replica.
             Body::Quiesce { .. } | Body::Heartbeat { delegate: true, .. } => {}
@@ -340,7 +344,8 @@ impl Core {
             {
                 self.unquiesce();
             }
-            // The message may be late. A quiesced leader must learn that its follower woke.
+            // The message may be an old one from a leader that has since quiesced. A follower that wakes therefore
+            // revokes its delegation, so that the leader learns of it.
             _ => {
                 if self.quiesce.phase != Phase::Awake {
                     self.revoke();
@@ -436,7 +441,8 @@ impl Core {
             && !self.has_pending_admin_work()
     }
 
-    /// Whether a membership change or a transfer is in progress, or is due and has a target that is present.
+    /// Whether a membership change or a transfer is in progress, or is due and the replica that it concerns is not
+    /// absent.
     pub(super) fn has_pending_admin_work(&self) -> bool {
         if !self.is_voter || self.membership.is_joint() || self.helps_out || self.transfer_target().is_some() {
             return true;
@@ -473,7 +479,7 @@ impl Core {
         self.save_commit();
         let round = self.quiesce.round;
         for (to, _) in &asked {
-            // The request is held until the commit index is durable on this leader.
+            // The request is not sent until the commit index is durable on this leader.
             self.send_held(*to, Body::Quiesce { round, last, commit });
         }
         self.quiesce.lists.asked = asked;
@@ -518,7 +524,7 @@ impl Core {
             self.quiesce.phase = Phase::Agreeing;
             self.save_commit();
         }
-        // The response is held until the log and the commit index are durable.
+        // The response is not sent until the log and the commit index are durable.
         self.send_held(from, Body::QuiesceResponse { round, agreed });
         Ok(())
     }

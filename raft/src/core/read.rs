@@ -48,9 +48,9 @@ pub(super) struct Reads {
     gathered: Vec<ReadRequest>,
     /// Leader: rounds that are not confirmed, oldest first.
     rounds: VecDeque<Round>,
-    /// Leader: the number of the newest round since this replica became leader.
+    /// Leader: the number of the newest read round since this replica became leader.
     newest: u64,
-    /// Follower: contexts sent to the leader.
+    /// Follower: the IDs (contexts) of the read requests that were sent to the leader and are not answered yet.
     sent: Vec<u64>,
 }
 
@@ -74,7 +74,7 @@ impl Reads {
         self.sent.shrink_to_fit();
     }
 
-    /// The number of the newest round since this replica became leader.
+    /// The number of the newest heartbeat round for reads since this replica became leader.
     pub(super) fn newest_round(&self) -> u64 {
         self.newest
     }
@@ -120,8 +120,8 @@ impl Core {
         self.confirmed_read_index(|id| id == follower).filter(|_| may_read)
     }
 
-    /// The leader to which the caller may itself send a [`Body::ReadIndex`], because a read would not change this
-    /// replica.
+    /// The leader to which the caller may send a [`Body::ReadIndex`] directly, bypassing the core. `None` unless a read
+    /// would leave this replica's state unchanged.
     pub fn leader_for_reads(&self) -> Option<ReplicaId> {
         self.leader.filter(|_| self.role == Role::Follower && self.is_delegated() && !self.cannot_lead())
     }
@@ -135,8 +135,9 @@ impl Core {
     /// Wakes the replica for a read, unless the group is delegated. In a delegated group the read's heartbeats change
     /// nothing, and the caller retries if they are lost.
     ///
-    /// A follower that can delegate leaves the decision to its leader, whose heartbeats wake the follower if necessary.
-    /// Otherwise the follower would stay awake forever while its leader wrongly counts it as delegated.
+    /// A follower that can delegate does not wake for a read. It relies on its leader, whose heartbeats wake the
+    /// follower if necessary. Otherwise the follower would stay awake forever while its leader wrongly counts it as
+    /// delegated.
     pub(super) fn wake_for_read(&mut self) {
         let stays = if self.role == Role::Leader { self.all_delegated() } else { self.config.delegates };
         if !stays {
@@ -243,7 +244,7 @@ impl Core {
             for read in round.reads {
                 self.answer_read(read, Some(round.index));
             }
-            // The reads batched meanwhile can now start a round.
+            // The reads that arrived in the meantime can now be confirmed by a new heartbeat round.
             self.dirty |= !self.reads.gathered.is_empty();
         }
     }

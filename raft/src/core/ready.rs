@@ -2,8 +2,8 @@
 //! and releases messages.
 //!
 //! Invariants: entries are handed out once, in order, and only when committed and locally durable; a membership change
-//! takes effect exactly when its entry is handed out; a held message is tied to a batch that contains or follows
-//! everything accepted before the message was created.
+//! takes effect exactly when its entry is handed out; a held message is sent only once all changes to the log, term and
+//! vote made before the message was created are durable.
 
 use super::output::{Event, Fetch, Output, Persist};
 use super::{ApplyCursor, Core, Guard, Role};
@@ -42,7 +42,7 @@ fn concerns_protocol(run: &Run) -> bool {
 /// Entries read back from disk to be applied. Rarely used.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct ColdRead {
-    /// The cold read in progress.
+    /// The ticket of the disk read in progress, if any.
     pub(super) ticket: Option<u64>,
     /// The result of the read.
     pub(super) fetched: Vec<Run>,
@@ -106,7 +106,7 @@ impl Core {
         out.snapshots_wanted.append(&mut cold.snapshots_wanted);
         out.fetches.append(&mut cold.fetches);
         out.events.append(&mut cold.events);
-        // Keep the allocation if there were reads, since more are likely.
+        // Keep the cold output's allocation if it has carried the results of client reads, since more reads are likely.
         if cold.reads.capacity() == 0 {
             self.outbox.cold.shrink();
         }
@@ -144,8 +144,8 @@ impl Core {
         self.commit.min(self.durability.durable())
     }
 
-    /// The index that must be applied before the next cold read. This limits outstanding data to two reads, so that a
-    /// slow state machine cannot pull a log larger than memory off the disk.
+    /// The index that must be applied before more committed entries are read from disk. This limits outstanding data to
+    /// two reads, so that a slow state machine cannot pull a log larger than memory off the disk.
     #[inline]
     pub fn reads_on_when_applied(&self) -> Option<Index> {
         let ApplyCursor { handed, applied, cold_from, .. } = self.apply;
@@ -176,8 +176,8 @@ impl Core {
         self.end_round();
     }
 
-    /// The committed runs from `lo` on. They come from memory, or from a cold read, whose result is handed out whole.
-    /// Returns `None` if the runs must be read from disk first.
+    /// The committed runs from `lo` on. They come from memory, or from a completed disk read, in which case `bytes_max`
+    /// is ignored. Returns `None` if the runs must be read from disk first.
     #[inline(never)]
     pub(super) fn next_committed(&mut self, lo: Index, hi: Index, bytes_max: usize) -> Option<SmallVec<Run, 1>> {
         let fetched = self.apply.cold.get_mut().map(|cold| std::mem::take(&mut cold.fetched)).unwrap_or_default();
@@ -229,8 +229,9 @@ impl Core {
         }
     }
 
-    /// Puts the committed change at `index` into effect. Single changes are safe only after commit, together with the
-    /// saved commit index; joint changes are safe either way.
+    /// Puts the committed change at `index` into effect. A change of a single voter is safe only because it takes
+    /// effect after its commit and the commit index is saved. A joint change would also be safe if it took effect
+    /// earlier.
     pub(super) fn put_into_effect(&mut self, change: &ConfigChange, index: Index) {
         let next = self.membership.after(change, index);
         let gone: SmallVec<ReplicaId, 4> = self.membership.replicas().filter(|r| !next.contains(*r)).collect();
@@ -255,9 +256,9 @@ impl Core {
         // answer yet.
         self.rebuild_peers(self.log.last().index, true);
         self.maybe_commit();
-        // The responses so far may form a quorum of the new configuration, and no further response may come. The
-        // responses remain valid: a member that responded after a read arrived cannot have elected another leader
-        // without this leader knowing.
+        // The heartbeat responses received so far for pending reads may form a quorum of the new configuration, and no
+        // further response may come. The responses remain valid: a member that responded after a read arrived cannot
+        // have elected another leader without this leader knowing.
         self.confirm_reads();
         self.dirty = true;
         self.end_round();
@@ -286,8 +287,8 @@ impl Core {
         self.durability.is_dirty(self.log.last().index, self.ballot())
     }
 
-    /// Declares that the state from which this core was restored is still being written. The next output then has a
-    /// batch, so held messages wait for that write too.
+    /// Declares that the state from which this core was restored is still being written. The next output then includes
+    /// a write, which completes after that earlier write. So messages that wait for durability wait for both.
     pub fn await_restored_state(&mut self) {
         self.quiesce.save_commit = true;
     }
@@ -297,14 +298,15 @@ impl Core {
         self.quiesce.save_commit = true;
     }
 
-    /// Seals the accepted changes into a batch, together with the messages that wait for that batch.
+    /// Seals the unwritten changes of the log, term and vote into a batch, together with the messages that wait for
+    /// that batch.
     fn seal(&mut self, install: Option<Box<SnapshotMeta>>, out: &mut Output) {
         #[cfg(feature = "plant")]
         self.let_planted_messages_out();
         let (last, ballot) = (self.log.last().index, self.ballot());
         let dirty = self.durability.is_dirty(last, ballot) || self.quiesce.save_commit;
         if !dirty && !self.durability.in_flight() {
-            // Everything that was accepted is durable already: nothing to wait for.
+            // All changes are durable already, so the messages that wait for durability can be sent at once.
             move_all(&mut self.outbox.held, &mut self.outbox.early);
             if let Some(ack) = self.outbox.ack.take() {
                 self.outbox.early.push(ack.into_message(self.id));

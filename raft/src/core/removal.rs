@@ -30,29 +30,30 @@ use crate::membership::changer::ConfigChange;
 use crate::message::Body;
 use crate::sometimes;
 
-/// The most removed replicas that are notified unprompted. Any further removed replicas must ask for their notice.
+/// The most removed replicas that are sent a removal notice without asking for it. Any further removed replicas must
+/// ask for their notice.
 const LEAVING_MAX: usize = 64;
 
-/// The last notice is sent after this many heartbeats.
+/// The leader stops repeating removal notices after this many heartbeats.
 const HEARTBEATS_MAX: u32 = 64;
 
 /// The state of removal notices, sent and received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Removal {
-    /// Replicas removed at or before this change can be deleted.
+    /// The index of the latest confirmed membership change. Replicas removed at or before this change can be deleted.
     confirmed: Index,
     /// The newest change that took effect on this replica through its log entry, and not through a snapshot.
     seen: Index,
     /// Replicas whose removal this replica saw, and which are being notified.
     leaving: Vec<ReplicaId>,
-    /// Heartbeats since the first notice.
+    /// The number of heartbeats since the first removal notice was sent.
     heartbeats: u32,
     /// Leader: the change ID in the newest empty entry that this leader has appended.
     pub(super) proposed: Index,
     /// This replica has received its own removal notice.
     pub(super) notified: bool,
-    /// The last candidate whose log this replica could bring up to date while it has no state. The candidate may be a
-    /// removed replica.
+    /// The last candidate whose log this replica could bring up to date while this replica's state machine has lost its
+    /// state. The candidate may be a removed replica.
     pub(super) candidate: Option<ReplicaId>,
 }
 
@@ -98,14 +99,16 @@ impl Core {
         }
     }
 
-    /// Whether this replica will see the latest change confirmed. If the replica took the change from the log, the
-    /// confirming entry follows. A snapshot, however, may cover both the change and that entry.
+    /// Whether this replica will apply the entry that confirms the latest membership change, and so learn that the
+    /// removed replicas can be deleted. If the replica applied the change from its log, the confirming entry comes
+    /// later in the log. A snapshot, however, may include both the change and that entry.
     pub fn will_hear_who_may_go(&self) -> bool {
         self.config.see_off_removed && self.removal.seen >= self.membership.change_id
     }
 
     /// Whether `replica` is removed, or this leader's log has the change that removes it. Such a replica is not sent
-    /// the entries after that change, so it could not learn the outcome of a proposal there.
+    /// the entries after that change, so it could not learn the outcome of a proposal that is appended after the
+    /// change.
     pub fn is_leaving(&self, replica: ReplicaId) -> bool {
         self.membership.removed.contains(&replica)
             || self.pending_membership().is_some_and(|members| members.removed.contains(&replica))
@@ -221,8 +224,8 @@ impl Core {
         }
     }
 
-    /// Whether this replica asks about its removal when the leader times out. A replica that can campaign needs no
-    /// separate query, because its vote requests serve that purpose.
+    /// Whether this replica asks the voters whether it was removed, once it has not heard from a leader for an election
+    /// timeout. A replica that can campaign needs no separate query, because its vote requests serve that purpose.
     pub(super) fn may_query_removal(&self) -> bool {
         let known = self.membership.voters.iter().any(|v| *v != self.id);
         self.config.see_off_removed && known && !self.removal.notified && (!self.is_voter || self.cannot_lead())
@@ -244,7 +247,7 @@ impl Core {
     }
 
     pub(super) fn on_removed(&mut self, change: Index) {
-        // The notice contradicts a membership that this replica knows and belongs to.
+        // Ignore the notice if this replica is a member in a membership that is at least as recent as the notice.
         if self.membership.contains(self.id) && change <= self.membership.change_id {
             self.dropped += 1;
             return;

@@ -50,8 +50,8 @@ impl Core {
         }
     }
 
-    /// Reports that the engine has begun to send the member a snapshot at `pos`. Appends pause until the snapshot
-    /// arrives.
+    /// Reports that the engine has begun to send the member a snapshot whose last entry is `pos`. Appends pause until
+    /// the snapshot arrives.
     pub fn snapshot_sending(&mut self, to: ReplicaId, pos: LogPos) {
         let Some(at) = self.peer(to) else { return };
         self.recheck_state(to);
@@ -79,8 +79,8 @@ impl Core {
         match (peer.state, ok) {
             (ProgressState::Snapshot { .. }, true) => peer.become_probe(),
             (ProgressState::Snapshot { .. }, false) => peer.snapshot_failed(),
-            // The snapshot was requested but never begun, so it may be requested again. The member did not fail, so
-            // there is no backoff.
+            // The snapshot was requested but its transfer never began, so it may be requested again. The member did not
+            // fail, so there is no backoff.
             _ if peer.snapshot_wanted => (peer.snapshot_wanted, peer.failures) = (false, 0),
             _ => return,
         }
@@ -127,7 +127,8 @@ impl Core {
             Some(runs) => self.append_runs(at, SmallVec::from_vec(runs)),
             None => {
                 sometimes!("fetched-what-was-compacted");
-                // An older snapshot would lead to the same unreadable entry.
+                // The leader cannot read the member's next entry, so the snapshot must include that entry. After an
+                // older snapshot, the member would still need it.
                 self.peers[at].snapshot_floor = self.peers[at].snapshot_floor.max(self.peers[at].next);
                 self.want_snapshot(at);
             }
@@ -182,7 +183,7 @@ impl Core {
     }
 
     /// Whether persisting the leader's log would complete a quorum or unblock a witness. The local write usually
-    /// finishes before the first acknowledgement arrives, and then needs no wakeup.
+    /// finishes before the first acknowledgement arrives, and then its completion need not wake the replica.
     pub(super) fn own_log_decides(&self) -> bool {
         let reached = |p: &Progress| if p.id == self.id { self.log.last().index } else { p.matched };
         self.is_quorum(|p| reached(p) > self.commit) || !self.membership.witnesses.is_empty()
@@ -198,8 +199,8 @@ impl Core {
     /// Advances the commit index to the quorum's matched index.
     #[inline]
     pub(super) fn maybe_commit(&mut self) {
-        // This method runs several times per entry, but only one call finds a new quorum. So count first, which costs
-        // less than sorting.
+        // This method runs several times per entry, but only one call finds a new quorum. So first count the members
+        // that are past the commit index, which costs less than sorting their matched indexes.
         let is_open = self.commit < self.log.last().index;
         if is_open && (self.is_quorum(|p| p.matched > self.commit) || plant::is("two-of-five")) {
             self.commit_matched();
@@ -243,7 +244,7 @@ impl Core {
                 return self.want_snapshot(at);
             }
             let wants_entries = peer.next <= last && !peer.is_full(bounds) && !peer.is_paced();
-            // A paced probe is empty, so a rejection wastes nothing and a retry repeats nothing.
+            // With pacing, a probe carries no entries, so neither a rejection nor a retry wastes bandwidth.
             peer.owes_empty |= peer.is_paced() && peer.state == ProgressState::Probe && peer.next <= last;
             let has_entries = wants_entries && !spent;
             if wants_entries && spent {
@@ -313,8 +314,8 @@ impl Core {
         true
     }
 
-    /// Sends one append, with entries or without, or leaves the entries to pacing. Returns false if the member must
-    /// wait for a read or a snapshot.
+    /// Sends one append, with entries or without, or marks the member as paced so that the caller sends the entries
+    /// later. Returns false if the member must wait for a disk read or a snapshot.
     #[inline(never)]
     fn append_to(&mut self, at: usize, with_entries: bool) -> bool {
         let next = self.peers[at].next;
@@ -347,7 +348,7 @@ impl Core {
         true
     }
 
-    /// Starts a cold read of the member's next entries.
+    /// Starts reading the member's next entries from disk.
     pub(super) fn fetch_for(&mut self, at: usize, hi: Index, bytes_max: usize) -> Fetch {
         sometimes!("follower-fed-from-disk");
         let ticket = self.next_ticket();
@@ -379,7 +380,8 @@ impl Core {
         let peer = &mut self.peers[at];
         peer.sent(entries, bytes, bounds);
         peer.sent_commit = commit;
-        // Timing a repeated probe could pair it with the response to an earlier probe.
+        // Do not record the send time of a repeated probe: a response to an earlier probe would then yield a wrong
+        // round-trip time.
         if entries > 0 || (peer.is_paced() && peer.state == ProgressState::Probe && peer.failures <= 1) {
             peer.sent_at = self.now;
         }
@@ -392,7 +394,7 @@ impl Core {
             return self.send_witness_snapshot(at);
         }
         if peer.is_sent_snapshot && peer.keeps_log {
-            // The snapshot already being sent will cover the gap.
+            // The snapshot that is already being sent will replace the compacted entries that the member lacks.
             peer.paused = true;
             return;
         }
@@ -433,7 +435,8 @@ impl Core {
             return;
         }
         self.want_snapshot(at);
-        // Usually only the state is lost. A member that lost entries ignores appends until it has the snapshot.
+        // Usually the member has lost only its state machine's state, so appends can continue. A member that lost
+        // entries ignores appends until it has the snapshot.
         let peer = &mut self.peers[at];
         peer.keeps_log = peer.snapshot_wanted;
     }
@@ -522,8 +525,8 @@ impl Core {
         };
         let (start, last) = (self.log.start().index, self.log.last().index);
         if matched > last {
-            // The member has committed entries that this leader lacks. A probe at the end of the log reveals the
-            // mismatch to the member.
+            // The member has committed entries that this leader lacks. A probe at the end of the leader's log lets the
+            // member detect this violation.
             if self.peers[at].state == ProgressState::Probe {
                 self.peers[at].next = last.next();
             }
@@ -548,7 +551,8 @@ impl Core {
             peer.set_paced(false);
         }
         self.maybe_commit();
-        // The window may have opened or the commit index advanced. If nothing is due, avoid another round.
+        // The acknowledgement may have made room for more in-flight appends, or advanced the commit index. Request
+        // another round only if there is something to send.
         self.dirty |= self.is_due(at);
         if self.peers[at].witness {
             self.witness_acknowledged();
@@ -560,7 +564,8 @@ impl Core {
         }
     }
 
-    /// Acknowledges through `matched`, then pauses replication until the member's host has capacity again.
+    /// Records the member's acknowledgement through `matched`, then pauses replication until the member's host has
+    /// capacity again.
     pub(super) fn on_paused(&mut self, from: ReplicaId, matched: Index) {
         let dropped = self.dropped;
         self.on_accepted(from, matched);
@@ -596,7 +601,8 @@ impl Core {
         if peer.rejected(rejected, guess) {
             peer.owes_empty = true;
             self.dirty = true;
-            // A probe that moves back is still searching for the point where the logs agree.
+            // A rejection that moves a probe to an earlier index is a normal step in the search for the point where the
+            // logs agree, so it does not count as a failure.
             if state == ProgressState::Replicate || peer.next == next {
                 self.attempt_failed(at);
             }

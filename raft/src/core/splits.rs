@@ -32,11 +32,13 @@ impl Core {
     }
 
     /// Appends or forwards the entry that ends a split, if possible. The caller repeats the call until such an entry is
-    /// committed. A leader appends its own entry even when it is full, because it compacts no log during a split.
+    /// committed. A leader appends its own entry even when its log memory is full, because it compacts no log during a
+    /// split.
     pub fn propose_split_end(&mut self, now: Time, body: &[u8]) {
         self.note_request(now);
         let mut chunk = RunBuilder::new();
-        // No request has this origin and sequence number, so a fence or refusal of this entry cannot affect a request.
+        // No client request has this origin and sequence number, so dropping or refusing this entry cannot fail a
+        // request.
         chunk.push_control(ControlKind::Split, u64::MAX, body);
         let origin = Origin { replica: self.id, start: 0 };
         if self.role == Role::Leader {

@@ -1,9 +1,10 @@
-//! Lets a replica that has lost its state supply its log.
+//! Lets a replica that has lost its state machine's state lead temporarily, in order to replicate its log to the other
+//! members.
 //!
-//! The acknowledgements of a replica without state count, so it may be the only live replica with a committed entry. It
-//! then refuses its vote to every other replica, and no leader could be elected to send the replica a snapshot. So the
-//! replica *helps out*, as a removed replica does. It campaigns after it has refused a vote for an older log, takes no
-//! proposals, and steps down once the other replicas have its log.
+//! The acknowledgements of a replica without state count towards a commit quorum, so it may be the only live replica
+//! with a committed entry. It then refuses its vote to every other replica, and no leader could be elected to send the
+//! replica a snapshot. So the replica *helps out*, as a removed replica does. It campaigns after it has refused a vote
+//! for an older log, accepts no proposals, and steps down once the other replicas have its log.
 //!
 //! The only replica with the state may be a non-voting member, or a removed replica whose removal is not confirmed.
 //! That replica gets the log in the same way, and then helps out itself until a voter has recovered from its snapshot.
@@ -60,7 +61,7 @@ impl Core {
         }
     }
 
-    /// The last index whose membership changes are in effect.
+    /// The log index through which all membership changes are in effect.
     pub(super) fn configured(&self) -> Index {
         self.apply.handed.max(self.apply.scanned)
     }

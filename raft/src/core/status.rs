@@ -150,13 +150,13 @@ impl Core {
         self.transferee
     }
 
-    /// The lowest index that a snapshot for this member must cover.
+    /// The lowest index at which a snapshot for this member may end.
     pub fn snapshot_floor(&self, replica: ReplicaId) -> Index {
         let said = self.progress(replica).map_or(Index::ZERO, |p| p.snapshot_floor);
         said.max(self.log.start().index)
     }
 
-    /// Whether the per-round byte limit held back entries. Those entries are sent in the next round, or on the next
+    /// Whether the per-round byte limit left entries unsent. Those entries are sent in the next round, or on the next
     /// acknowledgement.
     pub fn has_more_to_send(&self) -> bool {
         self.role == Role::Leader && self.dirty
@@ -173,8 +173,8 @@ impl Core {
         self.log.cached_bytes_after(self.needed_after())
     }
 
-    /// All runs from `index` to the log's end; `None` when some are not in memory. Used to seal the log's uncommitted
-    /// tail again.
+    /// All runs from `index` to the log's end; `None` when some are not in memory. Used to encode the log's uncommitted
+    /// entries again.
     pub fn tail_from(&self, index: Index) -> Option<SmallVec<Run, 1>> {
         self.log.tail_from(index)
     }

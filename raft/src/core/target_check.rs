@@ -2,10 +2,10 @@
 //!
 //! A complete log is not enough: a replica that is still applying its log would lead without answering anyone. The
 //! leader therefore asks whether the target has applied what the leader had applied a few milliseconds earlier. The
-//! query is [`Body::Check`], which every release answers.
+//! query is [`Body::Check`], which every release of Longboat answers.
 //!
-//! Invariants: only a leader with no transferee has a check. A requested transfer that ends during its check still ends
-//! with one [`Event::TransferEnded`].
+//! Invariants: a target check runs only on a leader whose `transferee` is not set yet. A requested transfer that ends
+//! during its check still ends with one [`Event::TransferEnded`].
 
 use super::output::Event;
 use super::{Core, Willingness};
@@ -23,7 +23,8 @@ pub(super) struct TargetCheck {
     pub(super) is_automatic: bool,
     /// The index that the target must have applied.
     index: Index,
-    /// The number of negative answers, and the applied index in the last such answer.
+    /// The number of times that the target has answered that it is behind, and the applied index in the last such
+    /// answer.
     refusals: usize,
     applied: Option<Index>,
     ask_at: Time,
@@ -73,7 +74,7 @@ impl Core {
         if !self.config.checks_transfer_target {
             return self.begin_transfer(to, is_automatic);
         }
-        // A request replaces an automatic transfer.
+        // A requested transfer replaces an automatic transfer that is in progress, so end that transfer first.
         self.transfer_times_out();
         self.unquiesce();
         // An automatic transfer waits only half an election timeout, because it can try other targets.

@@ -34,7 +34,8 @@ pub(super) struct TransferState {
     pub(super) deferred_until: Time,
     /// The transfer is automatic, not requested.
     by_preference: bool,
-    /// The target of a transfer during which this replica stepped down. The next leader determines the outcome.
+    /// The target of a transfer during which this replica stepped down. The transfer has succeeded if that target turns
+    /// out to be the next leader.
     pub(super) awaited: Option<ReplicaId>,
     /// The earliest time for the next transfer to the preferred leader.
     not_before: Time,
@@ -107,7 +108,8 @@ impl Core {
     /// `None`.
     pub fn hand_over(&mut self, now: Time, to: ReplicaId) -> bool {
         self.set_time(now);
-        // A quiesced group has no recent responses. The check of the target replaces them.
+        // A quiesced leader has no recent responses that show that the target is alive. The check of the target's
+        // applied index shows that instead.
         let starts = self.role == Role::Leader
             && to != self.id
             && self.transfer_target().is_none()
@@ -196,7 +198,7 @@ impl Core {
             // A requested transfer ends in the same way during its target check as after the check.
             let requested = transfer.check.take().filter(|check| !check.is_automatic);
             self.transferee = self.transferee.or(requested.map(|check| check.to));
-            // Lets a quiescing replica free this state.
+            // Resetting these fields to their defaults lets the replica free the transfer state when it quiesces.
             (transfer.timeout_now_sent, transfer.by_preference) = (false, false);
         }
         match self.transferee {
@@ -243,12 +245,15 @@ impl Core {
 
     /// Whether this leader has committed in its term, and has no membership change in progress.
     pub(super) fn is_settled_leader(&self) -> bool {
-        // A leader that was elected while spilling would otherwise lead until it has replayed its whole log.
+        // A spilling leader, which reads its unapplied entries from disk, looks only for actual membership changes.
+        // Otherwise a replica that was elected while spilling could not transfer leadership until it had replayed its
+        // whole log.
         let is_changing = if self.spilling { self.has_pending_config() } else { self.has_pending_change() };
         !is_changing && !self.membership.is_joint() && self.log.term_at(self.commit) == Some(self.term)
     }
 
-    /// A failed check has disrupted nothing, so the next attempt follows after one election timeout.
+    /// Undoes the backoff of an automatic transfer whose target check failed. Such a check has disrupted nothing, so
+    /// the next attempt follows after one election timeout.
     pub(super) fn cancel_transfer_backoff(&mut self) {
         let next = self.now.plus_nanos(self.config.election_timeout_nanos);
         self.transfer.attempts = self.transfer.attempts.saturating_sub(1);

@@ -1,11 +1,12 @@
 //! Keeps a leader's witnesses from getting ahead of its other voters. Used only if `CoreConfig::paced` is set.
 //!
 //! A witness gets no payloads, so under load it would outrun the voters and commit entries that only the leader stores.
-//! If the leader then failed, no voter could be elected. So witnesses are *held* at the position of the most advanced
-//! other voter. Witnesses are *released* when no such voter is present, or the hold has not advanced for an election
-//! timeout. The hold resumes once a voter lags by less than half an election timeout.
+//! If the leader then failed, no voter could be elected. So witnesses are *held*: they are sent entries only as far as
+//! the most advanced other voter has stored the log. Witnesses are *released* when no such voter is present, or the
+//! hold has not advanced for an election timeout. The hold resumes once a voter lags by less than half an election
+//! timeout.
 //!
-//! Invariant: the hold only delays appends. It changes no quorum, so safety does not depend on the hold.
+//! Invariant: holding witnesses back only delays appends. It changes no quorum, so safety does not depend on the hold.
 
 use super::Core;
 use super::progress::Progress;
@@ -18,7 +19,7 @@ pub(super) struct WitnessHold {
     /// The witnesses are not held back until another voter has this index. The index is raised every half election
     /// timeout.
     resumes_at: Index,
-    /// The last index that witnesses could get at the previous heartbeat.
+    /// The last index that could be sent to witnesses, as of the previous heartbeat.
     reached: Index,
     /// The number of heartbeats since `reached` last advanced while entries waited, or since `resumes_at` was set.
     heartbeats: u64,
@@ -74,8 +75,8 @@ impl Core {
         (self.config.paced && stored >= self.witness_hold.resumes_at).then_some(stored.max(self.commit))
     }
 
-    /// Called after a witness's acknowledgement. A voter that was absent must catch up before witnesses wait for it
-    /// again, even if the leader has stopped its heartbeats meanwhile.
+    /// Called after a witness's acknowledgement. A voter that was absent must catch up before the leader again holds
+    /// entries back from witnesses for that voter's sake, even if the leader has stopped its heartbeats meanwhile.
     pub(super) fn witness_acknowledged(&mut self) {
         if self.config.paced && self.stored_by_present_voter().is_none() {
             self.release_witnesses(self.commit);
@@ -87,7 +88,8 @@ impl Core {
         self.dirty = true;
     }
 
-    /// Counts a heartbeat interval, and releases the witnesses if the hold has been stalled for an election timeout.
+    /// Counts a heartbeat interval, and stops holding entries back from the witnesses if the voters that they wait for
+    /// have not advanced for an election timeout.
     pub(super) fn review_witness_hold(&mut self) {
         if !self.config.paced || !self.has_witness_peer() {
             return;

@@ -141,7 +141,7 @@ impl Log {
         }
     }
 
-    /// Bytes of runs in memory.
+    /// The total size of the runs in memory, in bytes.
     pub(crate) fn cached_bytes(&self) -> usize {
         self.bytes
     }
@@ -305,7 +305,7 @@ impl Log {
         self.terms.shrink_to_fit();
     }
 
-    /// Drops the oldest runs that end at or before `limit` while more than `bytes_max` are held.
+    /// Drops the oldest runs that end at or before `limit` while more than `bytes_max` of runs are in memory.
     #[inline(always)]
     pub(crate) fn evict(&mut self, limit: Index, bytes_max: usize) {
         while self.cached_from <= limit

@@ -34,7 +34,7 @@ pub enum SessionCall {
         /// The most sessions that the group keeps from this entry on. The limit is in the entry, so that every replica
         /// keeps the same sessions.
         sessions_max: u32,
-        /// Distinguishes this history of the group from other histories that use the same log indexes. The value is a
+        /// Keeps session IDs unique when an import makes the group use the same log indexes again. The value is a
         /// random number from [`SessionCall::random_history`], or the number of times that the group was imported.
         history: u64,
     },
@@ -61,7 +61,8 @@ impl SessionId {
 }
 
 impl SessionCall {
-    /// A registration's `history` with 61 random bits. The resulting session IDs stay positive when converted to `i64`.
+    /// A value for the `history` field of a session registration, with 61 random bits. The resulting session IDs stay
+    /// positive when converted to `i64`.
     #[doc(hidden)]
     pub const fn random_history(random: u64) -> u64 {
         1 << 62 | random >> 3

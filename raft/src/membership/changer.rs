@@ -16,15 +16,15 @@ pub struct ConfigChange {
     pub transition: Transition,
     /// The steps, made together.
     pub changes: Vec<Change>,
-    /// If given, the change is refused unless the membership's `change_id` has this value.
+    /// If set, the change is refused unless the membership's `change_id` has this value.
     pub after: Option<Index>,
 }
 
 /// How a change is made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transition {
-    /// Directly if a direct change is safe. Otherwise through a joint configuration that is left as soon as it is
-    /// applied.
+    /// The change is applied in one step if that is safe. Otherwise it goes through a joint configuration that is left
+    /// as soon as it is applied.
     #[default]
     Auto,
     /// Through a joint configuration that is left as soon as it is applied.
@@ -98,7 +98,7 @@ pub enum ChangeError {
     /// The configuration is not joint.
     #[error("cannot leave a joint configuration: the group is not in one")]
     NotJoint,
-    /// More than one voter would change directly.
+    /// More than one voter would be added or removed without a joint configuration.
     #[error("changing more than one voter requires a joint configuration")]
     ManyVoters,
     /// No voter other than witnesses would remain.
@@ -152,7 +152,7 @@ pub enum ChangeError {
         /// The host.
         host: HostId,
     },
-    /// The replica to promote is fenced, so it could never vote.
+    /// The replica to promote is fenced (its peers ignore it, because its host lost its store), so it could never vote.
     #[error("replica {0} is fenced, since its host lost its data: remove it and add a replica with a new ID")]
     Fenced(ReplicaId),
 }
@@ -426,7 +426,7 @@ fn make(before: &Membership, next: &mut Membership, changes: &[Change]) -> Resul
             ChangeKind::Update => {}
         }
     }
-    // Witnesses alone could elect nobody.
+    // A witness never leads, so a group whose voters are all witnesses could elect no leader.
     let witnesses = next.voters.iter().filter(|v| next.is_witness(**v)).count();
     if witnesses == next.voters.len() {
         return Err(ChangeError::NoVoters);
@@ -455,7 +455,8 @@ fn remove(next: &mut Membership, id: ReplicaId) {
     next.promotions.remove(&id);
 }
 
-/// Forgets the records of former members. An outgoing voter is still a member, so its host stays recorded.
+/// Removes the hosts and witness flags of former members from the membership. An outgoing voter is still a member, so
+/// its host stays recorded.
 fn prune_former_members(next: &mut Membership) {
     let gone: Vec<ReplicaId> = next.hosts.keys().copied().filter(|id| !next.contains(*id)).collect();
     for id in gone {

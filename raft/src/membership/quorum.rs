@@ -1,7 +1,8 @@
 //! Quorum arithmetic for commit indexes and votes (paper section 5, thesis section 4.3).
 //!
-//! All functions are pure. A joint configuration needs a majority of both voter sets. An empty set agrees to
-//! everything, so a simple configuration can be passed as a joint configuration with an empty second half.
+//! All functions are pure. A joint configuration needs a majority of both voter sets. An empty voter set counts as a
+//! majority for every decision, so a simple configuration can be passed as a joint configuration with an empty second
+//! half.
 
 use crate::ids::{Index, ReplicaId};
 use crate::membership::Membership;
@@ -19,15 +20,15 @@ pub enum VoteResult {
     Won,
 }
 
-/// The highest index that a majority of the voters has reached, given what each voter has reached.
+/// The highest log index that a majority of the voters has reached, given the index that each voter has reached.
 ///
 /// `Index(u64::MAX)` for no voters at all.
 #[inline]
 pub fn majority_index(reached: impl IntoIterator<Item = Index>) -> Index {
-    // Configurations are small, so just sort. In another Raft implementation, an optimised scan committed entries that
-    // only two of five voters had.
+    // Configurations are small, so just sort the voters' indexes. In another Raft implementation, an optimised scan
+    // committed entries that only two of five voters had.
     let (voters, mut reached) = (reached, SmallVec::<Index, 8>::new());
-    // Cheaper than `collect`, which prepares for long iterators.
+    // Pushing one by one is cheaper than `collect`, which has setup costs that pay off only for long iterators.
     voters.into_iter().for_each(|index| reached.push(index));
     if reached.is_empty() {
         return Index(u64::MAX);
@@ -46,7 +47,7 @@ pub fn joint_index(incoming: impl IntoIterator<Item = Index>, outgoing: impl Int
     majority_index(incoming).min(majority_index(outgoing))
 }
 
-/// A member's part in a decision.
+/// Which voter sets a member belongs to, and whether it agrees to a decision.
 #[derive(Clone, Copy, Debug)]
 pub struct Stance {
     /// Whether the member is a voter of the incoming configuration.
@@ -60,7 +61,8 @@ pub struct Stance {
 /// Whether the agreeing members are a quorum. The result equals a won [`joint_vote`], but needs only one pass.
 #[inline]
 pub fn is_quorum(members: impl IntoIterator<Item = Stance>) -> bool {
-    // Each count has the incoming half in its low 32 bits, and the outgoing half in its high bits.
+    // Each counter packs two counts: the incoming voters in its low 32 bits, and the outgoing voters in its high 32
+    // bits.
     let (mut voters, mut agreeing) = (0u64, 0u64);
     for Stance { incoming, outgoing, agrees } in members {
         let votes = u64::from(incoming) | u64::from(outgoing) << 32;

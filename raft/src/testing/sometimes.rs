@@ -1,8 +1,8 @@
 //! Coverage points: rare states that randomised testing must reach.
 //!
-//! `sometimes!("name")` marks such a state, and the simulator counts the hits. A campaign that misses a point has not
-//! tested that state, however many seeds the campaign ran. Names are checked at compile time. Without the `sometimes`
-//! feature the points are compiled out.
+//! `sometimes!("name")` marks such a state, and the simulator counts the hits. A series of simulator runs that never
+//! hits a point has not tested that state, however many seeds it ran. Names are checked at compile time. Without the
+//! `sometimes` feature the points are compiled out.
 
 /// Every point: its name, and what happens there.
 pub const ALL: &[(&str, &str)] = &[
@@ -142,7 +142,8 @@ pub const ALL: &[(&str, &str)] = &[
     ("all-replicas-compared", "all members of a group are compared at one index"),
 ];
 
-/// The number of a point. Evaluated at compile time, so a name that is not in [`ALL`] is a compile error.
+/// The position of a coverage point in the list of all points. Evaluated at compile time, so a name that is not in
+/// [`ALL`] is a compile error.
 pub const fn number(name: &str) -> usize {
     let mut at = 0;
     while at < ALL.len() {
@@ -162,13 +163,13 @@ const fn equal(a: &[u8], b: &[u8]) -> bool {
     at == a.len() && at == b.len()
 }
 
-/// Whether points are counted in this build.
+/// Whether this build counts the hits of coverage points.
 pub const COUNTED: bool = cfg!(feature = "sometimes");
 
 #[cfg(feature = "sometimes")]
 static COUNTS: [std::sync::atomic::AtomicU64; ALL.len()] = [const { std::sync::atomic::AtomicU64::new(0) }; ALL.len()];
 
-/// Counts a hit.
+/// Counts a hit of the coverage point with this number.
 #[inline(always)]
 pub fn met(number: usize) {
     #[cfg(feature = "sometimes")]

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
-/// How many bytes of one lane a poll takes, so that bulk traffic does not delay the next control frames.
+/// The most bytes that one poll dequeues from each lane, so that bulk traffic does not delay the next control frames.
 const BYTES_PER_POLL: usize = 1 << 20;
 
 /// Where a [`CustomTransport`](super::CustomTransport) puts the frames that it receives. Cheap to clone. No method
@@ -22,14 +22,14 @@ const BYTES_PER_POLL: usize = 1 << 20;
 #[derive(Clone)]
 pub struct TransportInbox(Arc<Shared>);
 
-/// The reason why a host did not take a frame.
+/// The reason why a host did not accept a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeliverError {
     /// The receive queue is full. Drop the frame, or retry it before the sender's later frames.
     #[error("the receive queue is full")]
     Full,
-    /// The frame is not one that a host has sent.
+    /// The frame is malformed, so no host can have sent it in this form.
     #[error("the frame is corrupt, truncated, oversized or of an unknown version")]
     Corrupt,
     /// The frame names an unexpected sender, receiver or deployment.
@@ -76,8 +76,8 @@ impl TransportInbox {
 
     /// Hands over a frame that `from` has sent.
     ///
-    /// The caller vouches for `from`. A frame from a second process with that ID and an empty data directory fences the
-    /// real host's replicas for good.
+    /// The caller must have authenticated `from`. A frame from a second process with that ID and an empty data
+    /// directory makes this host permanently ignore the real host's replicas.
     ///
     /// # Errors
     /// Returns why the frame was dropped.
@@ -99,7 +99,7 @@ impl TransportInbox {
         Ok(())
     }
 
-    /// Reports that the connection to `host` broke. The host may then return with another store.
+    /// Reports that the connection to `host` broke. That host may then reconnect with a different store.
     pub fn disconnected(&self, host: HostId) {
         self.0.state.lock().lost.insert(host);
         self.0.changed.notify_one();
@@ -130,7 +130,7 @@ impl TransportInbox {
         &self.0.counters
     }
 
-    /// Takes one poll's frames, control frames first, and the disconnected hosts.
+    /// Dequeues the frames for one poll, with control frames first, and the set of hosts that have disconnected.
     pub(super) fn take(&self) -> (Vec<(Envelope, Bytes)>, BTreeSet<HostId>) {
         let (mut state, mut frames) = (self.0.state.lock(), Vec::new());
         for queue in &mut state.lanes {

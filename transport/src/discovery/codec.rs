@@ -15,10 +15,10 @@ pub const ENCODED_BYTES_MAX: usize = 4 << 20;
 /// The last byte is the file's version.
 const FILE_MAGIC: [u8; 8] = *b"LBHOSTS1";
 
-/// One step of an exchange.
+/// One message of a gossip exchange between two hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Message {
-    /// Asks for the receiver's table if its digest differs.
+    /// The hash of the sender's table of hosts. The receiver replies with its own table if that table's hash differs.
     Digest(u64),
     /// The sender's table. The receiver replies with its own table if the two tables still differ after merging.
     Offer(Table),

@@ -54,7 +54,7 @@ enum Route<'a> {
 }
 
 impl Directory {
-    /// An empty directory for `host`, in front of the application's registry if there is one.
+    /// An empty directory for `host`, which also consults the application's registry if there is one.
     pub fn new(host: HostId, resolver: Arc<dyn Resolver>, custom: Option<Arc<dyn Registry>>) -> Self {
         let watchers = Arc::<Watchers>::default();
         if let Some(custom) = &custom {

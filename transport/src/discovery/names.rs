@@ -134,7 +134,8 @@ impl Endpoint {
         self.cache.lock().resolved.clone()
     }
 
-    /// Moves on to the name's next address, unless another lane has done so already.
+    /// Records that connecting to `address` failed, and switches to the name's next address, unless another lane has
+    /// switched already.
     pub(crate) fn failed(&self, address: SocketAddr) {
         let mut cache = self.cache.lock();
         if cache.resolved.first() == Some(&address) {
@@ -176,7 +177,7 @@ impl Endpoint {
 
 impl Cache {
     /// Adopts the result of a lookup, and returns whether it differs from the previous result. Known addresses keep
-    /// their order, so a DNS server that shuffles its answers moves no connection.
+    /// their order, so a DNS server that shuffles its answers causes no reconnect.
     fn update(&mut self, found: &[SocketAddr]) -> bool {
         let before = self.resolved.clone();
         self.resolved.retain(|address| found.contains(address));

@@ -16,7 +16,7 @@ pub(crate) const HOSTS_MAX: usize = 1024;
 /// The most retired host IDs.
 pub(crate) const RETIRED_MAX: usize = 1 << 16;
 
-/// The gossiped hosts.
+/// The table of known hosts, which hosts exchange by gossip.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     pub(super) records: BTreeMap<HostId, Record>,
@@ -37,19 +37,19 @@ pub struct Record {
     /// How often an operator has approved a store for this host ID.
     pub(crate) approvals: u64,
     pub(crate) incarnation: u64,
-    /// Counts changes within an incarnation, from 1. A record made from a handshake has sequence 0, and lacks the
-    /// labels.
+    /// Counts the changes to this record within an incarnation, from 1. A record made from a handshake has sequence 0,
+    /// and lacks the labels.
     pub(crate) sequence: u64,
 }
 
-/// What the local host knows first-hand about the subject of a record.
+/// What the local host has observed itself, rather than by gossip, about the host that a record describes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Evidence {
     /// The store and incarnation that answer at the registered address now.
     pub(crate) connected: Option<(StoreId, u64)>,
     /// The store that last answered at the registered address, even before gossip was turned on.
     pub(crate) last_store: Option<StoreId>,
-    /// The registered address does not come from gossip.
+    /// Whether the host's address is static or from the application's registry, so that gossip cannot change it.
     pub(crate) is_pinned: bool,
 }
 
@@ -69,7 +69,7 @@ pub(crate) enum Rejection {
 }
 
 impl Record {
-    /// The record that a handshake implies.
+    /// Builds a host's record from the identity and address that it stated in a handshake.
     pub(crate) fn claim(host: HostId, (store, incarnation): (StoreId, u64), address: Address) -> Self {
         Self { host, store, address, labels: Labels::default(), approvals: 0, incarnation, sequence: 0 }
     }
@@ -114,7 +114,8 @@ impl Table {
         } else if has_moved {
             return Err(Rejection::NewStore);
         } else {
-            // Perhaps the host was wiped in place. A connection to its address will show that.
+            // Perhaps the host has lost its data and restarted at the same address. Keep the old record until a
+            // connection to that address confirms the new store.
             false
         };
         known.approvals = known.approvals.max(new.approvals);
@@ -148,7 +149,7 @@ impl Table {
         is_new
     }
 
-    /// A hash of all versions. Hosts with equal digests have nothing to exchange.
+    /// A hash of every record's version and of the retired hosts. Hosts with equal digests have nothing to exchange.
     pub(crate) fn digest(&self) -> u64 {
         let version =
             |r: &Record| [r.host.0, r.store.0 as u64, (r.store.0 >> 64) as u64, r.approvals, r.incarnation, r.sequence];

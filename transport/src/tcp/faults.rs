@@ -1,7 +1,8 @@
 //! Distinguishes a peer that is down from a peer that responds but has no working connection.
 //!
-//! Invariant: a fault requires a recent handshake, so a peer's fault expires soon after the peer stops. Faults are used
-//! only as diagnostics and to refuse a recovery, because some faults come from handshakes that were not authenticated.
+//! Invariant: a fault is reported only while the peer has recently attempted or answered a handshake, so it disappears
+//! soon after the peer stops. Faults are used only as diagnostics and to refuse a recovery from a lost quorum, because
+//! some faults come from handshakes that were not authenticated.
 
 use super::TcpTransport;
 use super::hello::HelloError;
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// How long a peer may take to dial back.
+/// How long a peer that has accepted this host's connection may take to open its own connection to this host.
 const DIAL_BACK: Duration = Duration::from_secs(2);
 
 /// Why this host and a peer that responds have no working connection.
@@ -26,7 +27,7 @@ pub enum LinkFault {
     Refused(String, StoreId),
     /// The peer dials this host, but dialling its address fails for this reason. It has presented this store.
     WrongAddress(String, StoreId),
-    /// The peer accepts this host's connections, but does not reach it in return.
+    /// The peer accepts this host's connections, but has not opened a connection to this host.
     NoDialBack,
 }
 
@@ -59,7 +60,7 @@ impl LinkFault {
     }
 }
 
-/// Completes a sentence whose subject is the peer.
+/// Formats the fault as the rest of a sentence that begins with the peer's name.
 impl fmt::Display for LinkFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -83,18 +84,20 @@ pub(super) enum Failure {
 impl Failure {
     pub(super) fn of_tls(refusal: &Refusal) -> Self {
         match refusal {
-            // A proxy closes the connection if its backend is down. The other two refusals come from another host or
-            // service.
+            // These refusals do not show that the peer is running. A proxy closes the connection if its backend is
+            // down, and a wrong name or protocol means that another host or service has answered.
             Refusal::Closed | Refusal::Name { .. } | Refusal::Protocol(_) => Self::Unanswered(refusal.to_string()),
             _ => Self::Fault(LinkFault::Tls(refusal.to_string())),
         }
     }
 
-    /// `answered_by` is the host and the store that the answer names, if it could be decoded.
+    /// Classifies a failed handshake. `answered_by` is the host and the store named in the handshake reply, if the
+    /// reply could be decoded.
     pub(super) fn of_hello(error: &HelloError, peer: HostId, answered_by: Option<(HostId, StoreId)>) -> Self {
         match answered_by {
             Some((host, store)) if host == peer => Self::Fault(LinkFault::Refused(error.to_string(), store)),
-            // A host does not name itself to a sender that it could not authenticate.
+            // A reply without a host ID means that TLS authentication failed: a host does not reveal its ID to a sender
+            // that it could not authenticate.
             Some((host, _)) if host.is_zero() => Self::Fault(LinkFault::Tls(error.to_string())),
             Some((host, _)) => Self::Unanswered(format!("host {host} answers there")),
             None => Self::Unanswered(error.to_string()),
@@ -102,7 +105,7 @@ impl Failure {
     }
 }
 
-/// What a peer's inbound connections have shown.
+/// What is known about a peer's attempts to connect to this host, for diagnosing link faults.
 #[derive(Debug, Default)]
 pub(super) struct Contact {
     /// The peer's last handshake that did not lead to an open connection. Holds the peer's store, or the reason why TLS
@@ -122,7 +125,7 @@ impl Contact {
         *self = Self { unverified: None, one_way_since: (!has_inbound).then(|| self.one_way_since.unwrap_or(now)) };
     }
 
-    /// Records an open inbound connection, or a new process.
+    /// Clears the recorded symptoms, because the peer has opened an inbound connection or is now a different process.
     pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
@@ -142,7 +145,8 @@ impl TcpTransport {
         match failure {
             Some(Failure::Fault(fault)) => Some(fault),
             Some(Failure::Unanswered(why)) => {
-                // A running peer dials again when its handshake times out, after a backoff.
+                // A running peer dials again within one handshake timeout plus one backoff. So a handshake older than
+                // that no longer shows that the peer is running.
                 let config = &self.shared.config;
                 let lifetime = Duration::from_millis(config.handshake_ms_max + config.reconnect_ms_max);
                 let (_, outcome) = contact.unverified.clone().filter(|(at, _)| now < *at + lifetime)?;

@@ -79,7 +79,7 @@ impl FrameHeader {
         Ok(Self { len, finalized, checked, crc: le32(12) })
     }
 
-    /// Checks a whole body.
+    /// Verifies the checksum of a complete frame body.
     pub(super) fn check(&self, body: &Bytes) -> Result<(), FrameError> {
         if crc32fast::hash(&body[..self.checked]) == self.crc { Ok(()) } else { Err(FrameError::Checksum) }
     }

@@ -37,7 +37,8 @@ fn enveloped(message: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Decodes a handshake. The first byte selects a valid envelope, and the second is where the input is split.
+/// Decodes a handshake. The first input byte selects whether to wrap the rest in a valid envelope. The second is the
+/// offset at which the data is split into two reads.
 pub fn handshake(data: &[u8]) {
     let [mode, cut, message @ ..] = data else { return };
     let bytes = if mode & 1 == 0 { enveloped(message) } else { message.to_vec() };
@@ -129,8 +130,9 @@ fn read_by_group(frame: &Bytes, all: &[Incoming]) {
     assert_eq!(messages(&whole(&builder.finish())).as_deref(), Ok(all));
 }
 
-/// Feeds an established connection and returns the Raft messages. The first byte selects the lane and whether the input
-/// is a frame body or a raw stream. The second is where the stream is split.
+/// Writes the input to an established connection, and returns the Raft messages that are decoded from it. The first
+/// byte selects the lane and whether the input is a frame body or a raw stream. The second is where the stream is
+/// split.
 pub fn frames(data: &[u8]) -> Vec<Incoming> {
     let [mode, cut, bytes @ ..] = data else { return Vec::new() };
     let lane = Lane::ALL[usize::from(mode >> 1) % Lane::ALL.len()];
@@ -157,7 +159,8 @@ pub fn frames(data: &[u8]) -> Vec<Incoming> {
             return reader.0;
         }
     }
-    // A closed socket stays open while another process inspects it, as tools that list open files do.
+    // Shut the socket down explicitly. A socket that is merely closed stays open while another process inspects it, as
+    // tools that list open files do.
     far.shutdown(Shutdown::Write).expect("a connected socket");
     let ended = connection.read(&counters, &Default::default(), &mut reader, &mut count);
     assert!(ended.is_err(), "the other side has closed");

@@ -1,4 +1,4 @@
-//! Gossip: keeps a host's table in step with its peers', and its [`Directory`] in step with the table.
+//! Gossip: synchronizes a host's table of hosts with its peers' tables, and updates its [`Directory`] from that table.
 //!
 //! A gossiping host states its advertised address in every handshake. That introduces a new or moved host, so a seed
 //! only has to say who it is ([`seed`]). Tables then travel in frames on ordinary, verified connections ([`rounds`]).
@@ -32,9 +32,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// The most frames that wait for the gossip thread. A later round makes up for a dropped frame.
+/// The most frames that wait for the gossip thread. Further frames are dropped, and a later gossip round exchanges
+/// their information again.
 const INBOX_FRAMES_MAX: usize = 64;
-/// How long a refused store stays listed after its last handshake. A running host redials every few seconds.
+/// How long a store that was refused for using another store's host ID is still reported after its last handshake. A
+/// running host redials every few seconds.
 const CONFLICT_LIFETIME: Duration = Duration::from_secs(60);
 /// How long closing waits for the gossip thread's last write.
 const CLOSE_WAIT: Duration = Duration::from_secs(5);
@@ -48,7 +50,7 @@ pub struct GossipConfig {
     pub labels: Labels,
     /// The addresses of some hosts of the cluster.
     pub seeds: Vec<Address>,
-    /// The time between two rounds.
+    /// The time between two gossip rounds.
     pub interval: Duration,
     /// Whether to gossip over plaintext connections.
     pub insecure: bool,
@@ -97,7 +99,7 @@ pub enum DiscoveryError {
     /// The metadata violates this limit.
     #[error("the metadata {0}")]
     Metadata(String),
-    /// The change is in effect and spreads, but is not yet durable on this host.
+    /// The change is in effect and is being gossiped, but is not yet durable on this host.
     #[error("cannot write the table of hosts: {0}; the change is in effect, and the write will be retried")]
     Io(#[from] io::Error),
     /// The host is closed.
@@ -112,10 +114,10 @@ pub(super) struct Gossip {
     store: Box<dyn GossipStore>,
     state: Mutex<State>,
     inbox: Mutex<Inbox>,
-    /// The table differs from the file.
+    /// Whether the table has changes that are not yet saved to the `hosts` file.
     is_dirty: AtomicBool,
-    /// A peer has refused this host as retired. The flag is not stored, because the peers repeat the refusal at every
-    /// handshake.
+    /// A peer has refused this host as retired. The flag is not saved to disk, because the peers repeat the refusal at
+    /// every handshake.
     is_refused_as_retired: AtomicBool,
     awaited: Mutex<AwaitedSeeds>,
     /// Serializes writes, so that the newest table is written last.
@@ -128,17 +130,18 @@ pub(super) struct Gossip {
 
 struct State {
     table: Table,
-    /// Each host's last handshake record that was refused because of its store. Only known hosts have such a record.
+    /// For each host ID, the record from the last handshake that was refused because the ID belongs to another store.
+    /// Only hosts that are already known appear here.
     conflicts: BTreeMap<HostId, (Record, Instant)>,
 }
 
 /// Work for the gossip thread.
 #[derive(Default)]
 struct Inbox {
-    /// The received frames, each with its sender and whether that sender [shares this host's
-    /// history](FrameSink::shares_history).
+    /// The received frames, each with its sender and whether that sender is [on this host's
+    /// timeline](FrameSink::shares_history).
     frames: Vec<(HostId, Bytes, bool)>,
-    /// The hosts to compare digests with before the next round.
+    /// The hosts with which to compare the hash of the table at once, without waiting for the next gossip round.
     urgent: BTreeSet<HostId>,
 }
 
@@ -182,7 +185,8 @@ impl TcpTransport {
         self.spawn_vital(format!("lb{}-gossip", local.host_id), move || rounds::run(&transport))
     }
 
-    /// The table, and the recent claims that were refused for their store. Both are empty without gossip.
+    /// The table of hosts, and the records from recent handshakes that were refused because their host ID belongs to
+    /// another store. Both are empty without gossip.
     pub fn gossiped(&self) -> (Table, Vec<Record>) {
         let Ok(gossip) = self.gossip() else { return Default::default() };
         let state = gossip.state.lock();
@@ -247,7 +251,7 @@ impl TcpTransport {
         Ok(gossip.save()?)
     }
 
-    /// Gives the ID `host` to `store` on all hosts. Blocks on the disk.
+    /// Approves `store` as the owner of the ID `host`, and gossips the approval to all hosts. Blocks on the disk.
     ///
     /// # Errors
     /// Fails if gossip is off, the host is retired, the store is unknown, or the table is full or cannot be written.
@@ -310,7 +314,7 @@ impl Gossip {
         }
     }
 
-    /// Compares digests with these hosts without waiting for a round.
+    /// Compares the hash of the table with these hosts at once, without waiting for the next gossip round.
     pub(super) fn sync_with(&self, hosts: impl IntoIterator<Item = HostId>) {
         self.inbox.lock().urgent.extend(hosts);
         self.sockets.wake();
@@ -324,7 +328,7 @@ impl Gossip {
         }
     }
 
-    /// Spreads a change that was made on this host.
+    /// Starts a gossip exchange with every known host, to spread a change that was made on this host.
     fn announce(&self) {
         self.sync_with(self.directory.hosts());
     }
@@ -358,7 +362,8 @@ impl Gossip {
         Ok(())
     }
 
-    /// Acts on a changed record.
+    /// Updates the directory and the list of conflicts after the record of `host` has changed, and schedules a write of
+    /// the `hosts` file.
     fn adopted(&self, shared: &Shared, state: &mut State, host: HostId) {
         let Some(record) = state.table.get(host) else { return };
         state.conflicts.retain(|_, (claim, _)| (claim.host, claim.store) != (host, record.store));

@@ -22,7 +22,8 @@ pub(super) const WIRE_VERSION_LOWEST: u8 = 1;
 /// not fit.
 pub(super) const HELLO_BYTES_MAX: usize = 1024;
 pub(super) const HELLO_ENVELOPE_BYTES: usize = 16;
-/// The lane of a probe. No such lane exists, so every build replies with its identity and replaces no connection.
+/// The lane number in a probe's handshake. No such lane exists, so every build refuses the handshake with a reply that
+/// states its identity, and keeps its existing connections.
 const PROBE_LANE: u32 = 255;
 /// The length limit of a refusal that quotes a certificate, so that it fits a handshake.
 const REFUSAL_CHARS_MAX: usize = 200;
@@ -48,7 +49,7 @@ pub(super) struct Hello {
     /// 0: control, 1: bulk, 2: snapshot.
     #[prost(uint32, tag = "8")]
     lane: u32,
-    /// The host that the connecting side wants to reach; in an answer, the host that is answered.
+    /// The host that the connecting side wants to reach; in an answer, the host that the answer is addressed to.
     #[prost(uint64, tag = "9")]
     expected_host_id: u64,
     /// Why the answering side ends the connection; empty when it does not.
@@ -90,7 +91,7 @@ pub(super) struct Greeting {
     pub(super) cluster: Option<u128>,
 }
 
-/// One start of a host: its store and incarnation.
+/// Identifies one run of a host's process, by its store and incarnation.
 pub(super) type Process = (StoreId, u64);
 
 impl Greeting {
@@ -191,7 +192,7 @@ impl Hello {
         Self { advertised_address: gossip.map(|gossip| gossip.address().to_string()).unwrap_or_default(), ..self }
     }
 
-    /// Adds a notice, if it fits.
+    /// Attaches a notice for the refused peer, unless that would make the handshake exceed its size limit.
     pub(super) fn with_notice(self, notice: Notice) -> Self {
         let with = Self { notice, ..self };
         if with.encoded_len() <= HELLO_BYTES_MAX { with } else { Self { notice: Notice::new(), ..with } }
@@ -218,7 +219,8 @@ impl Hello {
         Ok(Record::claim(self.host(), self.process(), address))
     }
 
-    /// Validates a seed's reply. As the reply to a probe, it always has a refusal.
+    /// Validates a seed's reply. The reply always contains a refusal, because it answers a probe, so a refusal alone is
+    /// not an error.
     pub(super) fn check_seed(&self, config: &TcpConfig) -> Result<Record, HelloError> {
         if self.host().is_zero() || self.is_foreign {
             return Err(HelloError::Refused(self.refusal.clone()));
@@ -299,7 +301,7 @@ impl Hello {
         Ok(Some(hello))
     }
 
-    /// Checks what does not depend on which side connected.
+    /// Runs the handshake checks that are the same for inbound and outbound connections.
     fn check(&self, config: &TcpConfig) -> Result<Greeting, HelloError> {
         let (ours_lowest, ours_highest) = (u32::from(WIRE_VERSION_LOWEST), u32::from(WIRE_VERSION));
         let version = self.highest_version.min(ours_highest);

@@ -1,4 +1,5 @@
-//! Inbound connections, which receive frames and return receipts. Owned by the polling thread.
+//! Inbound connections, which receive frames and send back receipts (counts of the bytes read). Owned by the polling
+//! thread.
 
 use super::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use super::hello::{Greeting, Hello, HelloError};
@@ -94,7 +95,7 @@ pub(super) struct Inbound {
     pub(super) renew_by: Option<Instant>,
     /// The bytes of delivered frames, including their headers.
     delivered: u64,
-    /// The last receipt, and the earliest time for the next.
+    /// The byte count in the last receipt sent to the peer, and the earliest time to send the next receipt.
     receipt: u64,
     next_receipt: Option<Instant>,
     buffer: ReceiveBuffer,
@@ -150,7 +151,8 @@ impl Inbound {
                     Some(hello) => return Ok(Read::Greeted(hello)),
                     None => 0,
                 },
-                // An unverified connection is polled only for the end of its stream.
+                // An unverified connection is polled only for the end of its stream, so an event on it means that it
+                // has ended.
                 Phase::Unverified { .. } => return Err(CloseReason::Unverified),
                 Phase::Open(greeting) => self.deliver(greeting, counters, upgrade, sink, frames)?,
             };
@@ -178,7 +180,8 @@ impl Inbound {
         self.buffer.bytes.first() == Some(&tls::FIRST_BYTE) && self.socket.tls().is_none()
     }
 
-    /// Reports the bytes read so far to the peer. Returns whether a receipt is still owed.
+    /// Sends the peer a receipt with the number of bytes read so far. Returns true if the receipt had to be postponed,
+    /// because the previous one was too recent.
     pub(super) fn send_receipt(&mut self, now: Instant, interval: Duration) -> Result<bool, CloseReason> {
         let read = self.delivered + self.buffer.bytes.len() as u64;
         if read == self.receipt || !matches!(self.phase, Phase::Open(_)) {
@@ -190,7 +193,7 @@ impl Inbound {
         (self.receipt, self.next_receipt) = (read, Some(now + interval));
         match self.socket.write(&[IoSlice::new(&read.to_le_bytes())]) {
             Ok(..RECEIPT_BYTES) => Err(CloseReason::Receipts),
-            // The read path closes a broken connection, after delivering its remaining frames.
+            // Ignore a write error. The read path closes a broken connection, after delivering its remaining frames.
             _ => Ok(false),
         }
     }
@@ -212,7 +215,8 @@ impl Inbound {
         sink: &mut dyn FrameSink,
         frames: &mut usize,
     ) -> Result<usize, CloseReason> {
-        // Check the peer's level again, because the connection may predate the finalization.
+        // Check the peer's feature level again, because this host may have finalized a higher level since the
+        // handshake.
         upgrade.admit(from)?;
         let bytes = &mut self.buffer.bytes;
         while bytes.len() >= FRAME_HEADER_BYTES {
@@ -301,7 +305,7 @@ impl Inbounds {
         self.slots.iter().enumerate().filter_map(|(at, slot)| Some((at, slot.connection.as_ref()?)))
     }
 
-    /// The slots of the unverified connections that claim this host's ID.
+    /// The slots of the unverified connections that claim to come from `host`.
     pub(super) fn claims(&self, host: HostId) -> Vec<(usize, Greeting)> {
         let claim = |(slot, connection): (usize, &Inbound)| match connection.phase {
             Phase::Unverified { greeting, .. } if greeting.host == host => Some((slot, greeting)),
@@ -310,7 +314,7 @@ impl Inbounds {
         self.iter().filter_map(claim).collect()
     }
 
-    /// The slots of this host's connections.
+    /// The slots of the open connections from `host`.
     pub(super) fn of_host(&self, host: HostId) -> Vec<(usize, Greeting)> {
         let greeting = |connection: &Inbound| match connection.phase {
             Phase::Open(greeting) if greeting.host == host => Some(greeting),

@@ -71,7 +71,7 @@ enum Event {
 }
 
 impl Links {
-    /// Creates an empty set. A connection takes no further frame while `queue_bytes_max` are unsent.
+    /// Creates an empty set. A connection refuses further frames while it has at least `queue_bytes_max` unsent bytes.
     ///
     /// # Errors
     /// Fails if the process has no free file descriptors.
@@ -119,13 +119,13 @@ impl Links {
         self.levels.read().len()
     }
 
-    /// The memory in the buffers of each connection that has any.
+    /// The number of buffered bytes of each connection that has any.
     pub fn buffered_bytes(&self) -> Vec<(HostId, usize)> {
         let state = self.state.lock();
         state.links.iter().map(|(peer, link)| (*peer, link.buffered_bytes())).filter(|(_, bytes)| *bytes > 0).collect()
     }
 
-    /// Whether the connection to `peer` holds bytes that its socket has not taken.
+    /// Whether the connection to `peer` has queued bytes that are not yet written to its socket.
     pub fn has_unsent(&self, peer: HostId) -> bool {
         self.state.lock().links.get(&peer).is_some_and(Link::has_unsent)
     }
@@ -137,7 +137,8 @@ impl Links {
 
     fn end(&self, state: &mut State, peer: HostId) {
         if let Some(link) = state.links.remove(&peer) {
-            // Closing the socket has the same effect, unless a child process holds it.
+            // Ignore a failure to deregister. Closing the socket also deregisters it, unless a child process has a copy
+            // of its descriptor.
             let _ = self.registry.deregister(&mut SourceFd(&link.as_raw_fd()));
             self.levels.write().remove(&peer);
             state.events.push((peer, Event::Disconnected));
@@ -160,7 +161,7 @@ impl Transport for Links {
         if link.unsent_bytes() >= self.queue_bytes_max {
             return Sent::Full;
         }
-        // A part of the frame may have left before the error.
+        // Report the frame as queued even after an error, because a part of it may have been sent.
         if let Err(error) = link.send(parts) {
             self.fail(&mut state, to, &error);
         }

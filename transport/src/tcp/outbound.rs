@@ -4,8 +4,8 @@
 //! polling thread flushes. Only the polling thread opens and closes connections; a sender whose write fails sets
 //! [`Link::Broken`] and wakes it.
 //!
-//! A *renewal* replaces a working connection without losing frames. New frames are held back until the peer has read
-//! the old connection to its end and the new connection is up.
+//! A *renewal* replaces a working connection without losing frames. New frames are buffered until the peer has read the
+//! old connection to its end and the new connection is up.
 //!
 //! Invariant: no write bypasses a non-empty queue, so frames stay in order.
 
@@ -29,13 +29,14 @@ use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// The most buffers that one system call takes (`UIO_MAXIOV` of Linux).
+/// The most buffers that one vectored write accepts (`UIO_MAXIOV` of Linux).
 const VECTORS_MAX: usize = 1024;
 /// A connection that lasts less than this counts as a failed attempt, which prevents a reconnect loop.
 const LIVED: Duration = Duration::from_secs(1);
 
-/// How long a renewal holds frames back while it waits for the peer's last receipt. After this time the frames are
-/// dropped. A receipt may be late by two receipt intervals.
+/// How long new frames are buffered while a connection is being replaced, waiting for the peer to confirm that it has
+/// read all of the old connection. After this time the frames are dropped. A receipt may be late by two receipt
+/// intervals.
 const DRAIN: Duration = Duration::from_millis(500);
 
 /// The outbound connections to one host.
@@ -98,7 +99,8 @@ impl Peer {
         shared.call_poller();
     }
 
-    /// Probes the peer if a lane has stalled, and redials if the lane has hung. Returns whether a connection was lost.
+    /// Probes the peer if a lane has stalled, and redials if the lane is still stalled after the peer has answered the
+    /// probe. Returns whether a connection was lost.
     pub(super) fn check(&self, shared: &Shared, now: Instant) -> bool {
         let mut lost = false;
         match self.lanes().iter().map(|lane| lane.lock().check()).max() {
@@ -133,13 +135,13 @@ enum Link {
     Greeting { socket: Box<dyn Connection>, deadline: Instant },
     /// Frames may be sent.
     Up { socket: Box<dyn Connection>, greeting: Greeting, since: Instant },
-    /// A renewal waits for the peer to read what was sent.
+    /// The connection is being replaced, and waits for the peer to confirm that it has read everything sent.
     Draining { socket: Box<dyn Connection>, since: Instant, deadline: Instant },
     /// A write failed, and the polling thread has not handled it yet.
     Broken { since: Instant },
 }
 
-/// The frames that wait for the end of a renewal, within the limit of the send queue.
+/// The frames that are buffered while a connection is being replaced. They are limited to the size of the send queue.
 #[derive(Debug)]
 struct Backlog {
     /// The peer process that the frames are for.
@@ -177,9 +179,9 @@ pub(super) struct Outbound {
     queue: VecDeque<Bytes>,
     queue_bytes: usize,
     queue_bytes_max: usize,
-    /// Present during a renewal.
+    /// The frames that wait for the new connection. Present only while the connection is being replaced.
     backlog: Option<Backlog>,
-    /// An incomplete handshake reply or receipt.
+    /// The bytes received so far of an incomplete handshake reply or receipt.
     received: BytesMut,
     stall: StallDetector,
     /// Attempts that failed in a row.
@@ -258,7 +260,8 @@ impl Outbound {
             bump(&shared.counters.dropped_full);
             return Sent::Full;
         }
-        // Decided per connection, because the peer may have restarted since the frame was built.
+        // Check for each connection whether the peer accepts gossip, because the peer may have restarted since the
+        // frame was built.
         if shared.gossip.get().is_some() && !greeting.gossips && is_gossip(&parts[0]) {
             return Sent::Unreachable;
         }
@@ -298,7 +301,7 @@ impl Outbound {
         Sent::Queued
     }
 
-    /// Keeps what the socket did not take: all but the first `written` bytes of header and parts.
+    /// Queues the bytes that were not written to the socket: all but the first `written` bytes of `header` and `parts`.
     fn enqueue(&mut self, shared: &Shared, header: &[u8], parts: &[Bytes], written: usize) {
         let first = self.queue.is_empty();
         let mut skip = written;
@@ -361,7 +364,7 @@ impl Outbound {
         self.backlog.is_some()
     }
 
-    /// Begins a renewal, which [`Outbound::maintain`] continues.
+    /// Begins to replace the connection without losing frames. [`Outbound::maintain`] continues the replacement.
     pub(super) fn renew(&mut self, now: Instant) -> Change {
         self.link = match std::mem::replace(&mut self.link, Link::Idle) {
             Link::Up { socket, greeting, since } => {
@@ -721,7 +724,8 @@ impl Outbound {
     }
 }
 
-/// Writes as much of the buffers as the socket takes, in one call. A full socket takes nothing.
+/// Writes as much of the buffers as the socket accepts, in one system call. Returns zero if the socket's buffer is
+/// full.
 fn write<'a>(socket: &dyn Connection, buffers: impl IntoIterator<Item = &'a [u8]>) -> Result<usize, Errno> {
     let vectors: SmallVec<IoSlice<'a>, 16> = buffers.into_iter().take(VECTORS_MAX).map(IoSlice::new).collect();
     socket.write(&vectors)

@@ -1,8 +1,9 @@
 //! The polling thread's work: socket events, accepts, handshakes and timers.
 //!
-//! Any process can claim a host's ID when it connects, and a false store or incarnation would fence that host for good.
-//! So only the reply on an outbound connection establishes a host's identity. An inbound handshake is answered at once,
-//! since two hosts would otherwise wait for each other, but its connection stays unread until the identities match.
+//! Any process can claim a host's ID when it connects, and a false store or incarnation would get that host's replicas
+//! permanently fenced. So only the reply on an outbound connection establishes a host's identity. An inbound handshake
+//! is answered at once, since two hosts would otherwise wait for each other, but its connection stays unread until an
+//! outbound connection has confirmed the same identity.
 
 mod review;
 
@@ -40,7 +41,8 @@ pub(super) struct Poller {
     listener: Option<Box<dyn Listener>>,
     accept_again: Option<Instant>,
     inbound: Inbounds,
-    /// The connections to read, each as rank, slot and generation. The vector is a field so that its memory is reused.
+    /// The connections to read, each as read priority, slot and generation. The vector is a field so that its memory is
+    /// reused.
     readable: Vec<(u8, usize, u32)>,
     /// The process that last answered at each host's registered address, and since when.
     verified: BTreeMap<HostId, (Process, Instant)>,
@@ -99,7 +101,8 @@ impl Poller {
     /// Checks for hung connections; see [`super::stall`].
     pub(super) fn check_connections(&mut self, shared: &Shared) {
         let now = shared.sockets.now();
-        // With a very short election timeout, a delayed receipt would look like a stall.
+        // Limit how often the check runs. With a very short election timeout, a receipt that is merely delayed would
+        // otherwise look like a stall.
         if self.checked.is_some_and(|at| now < at + receipt_interval(self.verified.len()) / 2) {
             return;
         }
@@ -131,7 +134,7 @@ impl Poller {
         }
         let now = shared.sockets.now();
         if shared.attention() {
-            // Review the connections before reading, since the TLS settings may have changed.
+            // Check the connections against the TLS settings before reading, since those settings may have changed.
             self.review(shared, now);
         }
         let mut accept = false;
@@ -194,7 +197,8 @@ impl Poller {
         self.verified.get(&greeting.host).is_some_and(|(process, _)| *process == greeting.process())
     }
 
-    /// Whether a reply may be a delayed reply from a predecessor of the verified process.
+    /// Whether a handshake reply may be a delayed reply from an earlier process of the host than the one that is now
+    /// verified.
     fn is_outdated(&self, greeting: &Greeting, dialled: Instant) -> bool {
         !self.is_verified(greeting) && self.verified.get(&greeting.host).is_some_and(|(_, since)| dialled < *since)
     }
@@ -223,7 +227,8 @@ impl Poller {
         for (slot, claim) in self.inbound.claims(peer.host) {
             if self.is_verified(&claim) && self.enter(shared, slot, Phase::Open(claim)) {
                 self.opened(shared, sink, slot, claim);
-                // Frames that came with the handshake are already buffered, and cause no event.
+                // Read the connection now: frames that came with the handshake are already buffered, so no socket event
+                // will announce them.
                 self.readable.push((claim.lane as u8, slot, self.inbound.generation(slot)));
             }
         }
@@ -308,7 +313,7 @@ impl Poller {
         hello: &Hello,
     ) -> Result<Greeting, CloseReason> {
         let socket = &*self.inbound.occupant(slot).socket;
-        // A failed or partial write of the answer needs no handling. The peer runs into its deadline, and the next read
+        // A failed or partial write of the answer needs no handling. The peer's handshake times out, and the next read
         // detects a broken connection.
         let answer = |answer: Hello| _ = socket.write(&[IoSlice::new(&answer.encode_enveloped())]);
         let authenticated = shared.tls.policy().check(socket, Direction::Inbound, hello.host());
@@ -336,7 +341,8 @@ impl Poller {
         let reply = Hello::answer(&shared.config, hello, refusal).affiliated(shared.screen.own());
         answer(reply.offering(offer).with_notice(notice.unwrap_or_default()));
         let greeting = judged.map_err(|error| if hello.is_probe() { CloseReason::Probe } else { error.into() })?;
-        // Dial back for verification and replies, on the control lane and on the peer's lane.
+        // Connect back to the peer, in order to verify its identity and to send replies. Use the control lane and the
+        // lane on which the peer connected.
         shared.want(greeting.host, &[Lane::Control, greeting.lane]);
         if let Some(peer) = shared.peer(greeting.host) {
             peer.lanes().iter().for_each(|lane| lane.lock().skip_backoff(now));
@@ -357,7 +363,7 @@ impl Poller {
 
     /// Leaves a connection unread until it is verified. Only the newest connection per host and lane is kept.
     fn hold(&mut self, shared: &Shared, now: Instant, slot: usize, greeting: Greeting) {
-        // The host may have restarted at another address of its name.
+        // Resolve the host's DNS name again, because the host may have restarted at another IP address.
         shared.registry.refresh(greeting.host);
         shared.peer(greeting.host).inspect(|peer| peer.contact.lock().dialled_in(now, Ok(greeting.store)));
         for (older, _) in self.inbound.claims(greeting.host).into_iter().filter(|(_, c)| c.lane == greeting.lane) {
@@ -480,7 +486,8 @@ impl Poller {
                 let _ = listener.watch(token::LISTENER, EventFlags::IN);
             }
         }
-        // The TLS review has counted a connection that ended just now, so the review must run again.
+        // If a connection ended after the TLS review above counted it, the review's result is stale, so schedule
+        // another review at once.
         self.due = earliest(earliest(due, self.accept_again), (self.stale && shared.tls.is_on()).then_some(now));
         self.stale = false;
     }

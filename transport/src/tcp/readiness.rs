@@ -1,10 +1,10 @@
 //! Level-triggered readiness on top of mio, which reports only changes.
 //!
-//! A reported flag is remembered, and repeated by every poll, until a call on the socket finds it exhausted. Detecting
-//! this takes no extra system call: a short read or write is enough.
+//! A reported flag is remembered, and repeated by every poll, until a read or write shows that the socket is no longer
+//! ready. Detecting this takes no extra system call: a short read or write is enough.
 //!
-//! Invariant: only the polling thread sets flags, and a flag is cleared only if no event was recorded during the call
-//! that exhausted it. So a race causes a spurious event, never a lost one.
+//! Invariant: only the polling thread sets flags, and a flag is cleared only if no event was recorded during the read
+//! or write that found the socket not ready. So a race causes a spurious event, never a lost one.
 
 use super::sockets::{Event, EventFlags};
 use super::token;
@@ -26,7 +26,7 @@ pub(super) const WAKE: Token = Token(usize::MAX);
 /// The unit of the event counter in [`State::ready`].
 const ONE_EVENT: u32 = 1 << u8::BITS;
 
-/// The polling thread's side.
+/// The part of the readiness tracking that the polling thread owns.
 #[derive(Debug)]
 pub(super) struct Poll {
     poll: mio::Poll,
@@ -126,7 +126,8 @@ impl State {
     fn event(&self) -> Option<Event> {
         let flags = |bits: &AtomicU32| EventFlags::from_bits_truncate(bits.load(SeqCst) as u8);
         let mut ready = flags(&self.ready);
-        // The end of the stream stays readable after a short read.
+        // Once the peer has closed its side, keep reporting the socket as readable even after a short read, so that the
+        // end of the stream is read.
         if ready.contains(EventFlags::RDHUP) {
             ready |= EventFlags::IN;
         }
@@ -156,7 +157,8 @@ impl Watch {
         let mut watched = self.registry.watched.lock();
         state.name.store(name, SeqCst);
         state.wanted.store((events | EventFlags::ERR | EventFlags::HUP).bits().into(), SeqCst);
-        // Either call makes the system report the socket if it is ready now, which also ends a wait.
+        // Both `register` and `reregister` make the system report the socket if it is ready now, which also wakes the
+        // polling thread.
         if watched.contains_key(&state.token) {
             return self.registry.mio.reregister(source, state.token, interest);
         }
@@ -190,7 +192,8 @@ impl Drop for Watch {
 mod tests {
     use super::*;
 
-    /// A poll that ends by its own timeout has no event, so this needs no clock.
+    /// A poll that ends by its own timeout returns no event. So an event proves that the timer ended the poll, and the
+    /// test needs no clock.
     #[test]
     fn every_expiry_of_the_timer_ends_a_poll() -> io::Result<()> {
         let mut poll = Poll::new()?;

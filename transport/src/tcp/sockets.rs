@@ -74,7 +74,7 @@ pub trait Sockets: Debug + Send + Sync {
     fn dial(&self, address: SocketAddr) -> io::Result<Box<dyn Connection>>;
 
     /// Appends ready events, blocking until there is one, [`Self::wake`] is called or `timeout` passes. Does not block
-    /// if `is_busy`, which is evaluated once a wake-up can no longer be missed.
+    /// if `is_busy` returns true. `is_busy` is called only after the point from which any wake-up ends the wait.
     fn wait(&self, timeout: Duration, is_busy: &dyn Fn() -> bool, events: &mut Vec<Event>);
 
     /// Appends ready events without blocking.

@@ -3,28 +3,29 @@
 //! The receiver sends back *receipts*: the number of bytes that it has read. They count bytes rather than frames, so a
 //! slow link shows progress within a large frame. When the receipts stop, the sender probes the peer over a new
 //! connection. The old connection counts as hung only if it is still stalled after the probe was answered. So a paused
-//! peer, a partition or a queue that delays all connections alike costs no frames.
+//! peer, a partition or a queue that delays all connections alike causes no reconnect, and loses no frames.
 //!
-//! Time is counted in checks, of which there are four per election timeout. So sending reads no clock, and a pause of
-//! this host counts as only one check.
+//! Time is measured by counting the periodic checks for stalls, which run four times per election timeout. So sending
+//! reads no clock, and a pause of this host counts as only one check.
 
 use std::time::Duration;
 
 pub(super) const RECEIPT_BYTES: usize = 8;
 /// Sent over TLS in place of a receipt, to ask for a new connection. No real receipt is zero.
 pub(super) const RENEWAL_REQUEST: u64 = 0;
-/// Checks without progress before a probe. The redial follows about two election timeouts after the hang.
+/// The number of periodic checks without a receipt after which the peer is probed. The redial follows about two
+/// election timeouts after the hang.
 const STALLED_CHECKS: u32 = 7;
 /// The most times that `STALLED_CHECKS` is doubled for one link. A link that delivers in bursts would otherwise stall
 /// again after each redial.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// A connection is clear only if few bytes are outstanding after a receipt. The limit is the confirmed bytes divided by
-/// this number, plus a few frames.
+/// A connection counts as *clear* (free of queueing delay) only if few bytes are still unconfirmed after a receipt. The
+/// limit is the bytes that this receipt confirmed, divided by this number, plus a few frames.
 const OUTSTANDING_DIVISOR: u64 = 8;
 const OUTSTANDING_BYTES: u64 = 4 << 10;
-/// Until the next receipt, a connection stays clear while its outstanding bytes are at most this number plus twice the
-/// bytes that the last receipt confirmed.
+/// Until the next receipt, a connection counts as free of queueing delay while its unconfirmed bytes are at most this
+/// number plus twice the bytes that the last receipt confirmed.
 const BURST_BYTES: u64 = 32 << 10;
 
 /// The minimum interval between a connection's receipts, which is also the longest delay of a receipt. The interval
@@ -47,7 +48,8 @@ pub(super) struct StallDetector {
     sent: u64,
     sent_at_check: u64,
     received: u64,
-    /// The bytes that the last receipt has confirmed, and whether many bytes were still outstanding then.
+    /// The number of bytes that the last receipt newly confirmed, and whether many sent bytes were still unconfirmed
+    /// then.
     confirmed: u64,
     is_behind: bool,
     /// The number of checks since the last receipt, and how many of these checks found data outstanding.
@@ -92,12 +94,12 @@ impl StallDetector {
         self.probe_answered = self.stalled >= STALLED_CHECKS << self.doublings;
     }
 
-    /// Whether data has been outstanding for almost two election timeouts.
+    /// Whether sent data has gone without any receipt for almost two election timeouts.
     pub(super) fn is_stalled(&self) -> bool {
         self.stalled >= STALLED_CHECKS
     }
 
-    /// Whether nothing was delivered for an election timeout, if only because nothing was sent.
+    /// Whether nothing was delivered for an election timeout, which may be simply because nothing was sent.
     pub(super) fn is_quiet(&self) -> bool {
         self.quiet > STALLED_CHECKS / 2
     }

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 /// receive window is closed, so it is generous; receipts detect a dead connection sooner.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const KEEPALIVE_PROBES: u32 = 3;
-/// Connections that may wait to be accepted.
+/// The most incoming connections that may wait to be accepted.
 const BACKLOG: i32 = 1024;
 
 /// The operating system sockets of one transport.

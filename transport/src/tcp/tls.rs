@@ -32,7 +32,7 @@ use std::time::SystemTime;
 /// The first byte of a TLS connection. A plaintext connection begins with `l`.
 pub const FIRST_BYTE: u8 = 0x16;
 
-/// How far a host has moved from plaintext to TLS. Hosts work together if their modes are equal or adjacent.
+/// A host's stage in the migration from plaintext to TLS. Hosts work together if their modes are equal or adjacent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -41,7 +41,7 @@ pub enum TlsMode {
     Accept,
     /// Accepts TLS and plaintext, and dials with TLS.
     Dial,
-    /// Uses only TLS. No other mode keeps strangers out.
+    /// Uses only TLS. This is the only mode that refuses unauthenticated peers.
     #[default]
     Require,
 }
@@ -81,12 +81,13 @@ pub(super) struct Standing {
     pub(super) is_outdated: bool,
 }
 
-/// The settings at one moment.
+/// The TLS settings at one moment, or `None` if TLS is off.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Policy(Option<Arc<Credentials>>);
 
 impl Policy {
-    /// Checks that a connection may speak for `host`.
+    /// Checks that the TLS settings allow this connection, and that the peer's certificate, if it uses TLS, is valid
+    /// for `host`.
     pub(super) fn check(&self, socket: &dyn Connection, way: Direction, host: HostId) -> Result<Standing, Refusal> {
         let (expires, has_old_certificate) = match (&self.0, socket.tls()) {
             (Some(ours), Some(session)) => (Some(session.authenticate(ours, host)?), !session.presented(ours)),

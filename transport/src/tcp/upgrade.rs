@@ -1,9 +1,9 @@
 //! Finalizes a feature level, after which a host no longer works with builds below that level.
 //!
 //! Every frame states its sender's finalized level, so a peer learns of a new level without a reconnect, and before it
-//! reads any later frame. Invariants: the level never falls. A host claims a level only once it is durable, and a
-//! receiver finalizes a frame's level before it reads that frame. The polling thread waits for that write only briefly,
-//! so a hung disk cannot block it.
+//! reads any later frame. Invariants: the level never falls. A host states a level in its frames only once that level
+//! is durable, and a receiver finalizes a frame's level before it reads that frame. The polling thread waits only
+//! briefly for the level to be written, so a hung disk cannot block it.
 
 use super::TcpTransport;
 use super::hello::{Greeting, HelloError};
@@ -18,7 +18,8 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// How long the polling thread waits for the disk. After that, frames of finalized peers are lost until the write ends.
+/// How long the polling thread waits for the disk. After that, frames from peers with a higher finalized level are
+/// dropped until this host has written that level.
 const POLLER_WAIT: Duration = Duration::from_secs(1);
 
 /// The reason why an upgrade was not finalized.
@@ -57,7 +58,7 @@ pub(crate) struct OutdatedPeer {
 
 type Persist = Box<dyn Fn(u32) -> io::Result<()> + Send>;
 
-/// Which thread finalizes.
+/// The thread that finalizes a feature level, which determines how long it may wait for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finalizer {
     /// The caller's thread, which may block for as long as the disk takes.
@@ -70,13 +71,15 @@ pub enum Finalizer {
 #[derive(Default)]
 pub(crate) struct Upgrade {
     stored: Arc<StoredLevel>,
-    /// The latest write on behalf of the polling thread.
+    /// The helper thread that last wrote the finalized level for the polling thread, if that write was too slow to wait
+    /// for.
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
 struct StoredLevel {
     level: AtomicU32,
-    /// `None` for a transport without a store. The lock serializes writes.
+    /// The callback that durably writes the finalized level, or `None` for a transport without a store. The lock
+    /// serializes writes.
     persist: Mutex<Option<Persist>>,
 }
 

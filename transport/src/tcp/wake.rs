@@ -30,7 +30,8 @@ impl Waker {
         looked_too_early || !self.notified.load(SeqCst)
     }
 
-    /// Call after a wait. A wake-up that arrives before this call counts for the wait that has just ended.
+    /// Call after a wait. A wake-up that arrives before this call is treated as having ended that wait, and does not
+    /// end the next wait.
     pub(super) fn unpark(&self) {
         self.parked.store(false, SeqCst);
         self.notified.store(false, SeqCst);

@@ -22,7 +22,7 @@ pub struct FrameBuilder {
     /// A placeholder for the frame's head, followed by the large runs.
     parts: Parts,
     tail_bytes: usize,
-    /// Where in `head` the last record starts, if that is a record of packed commits.
+    /// Where in `head` the last record starts, if that is a record that packs several `Commit` messages together.
     open_commits: Option<usize>,
     /// The length of the last frame's head. The next head is likely to be as long, and growing a head copies it.
     last_head_bytes: usize,
@@ -77,7 +77,7 @@ impl FrameBuilder {
         self.parts.extend(tail.iter().cloned());
     }
 
-    /// The frame's parts; the builder is empty again.
+    /// Completes the frame and returns its parts. The builder is then empty again.
     pub fn finish(&mut self) -> Parts {
         if self.is_empty() {
             return Parts::new();
@@ -130,8 +130,8 @@ impl FrameBuilder {
     #[inline(always)]
     fn push_record(&mut self, group: GroupId, history: History, message: &Message) {
         let (start, Message { from, to, term, body }) = (self.head.len(), message);
-        // An append and its acknowledgement are the two messages of every write. Each is copied together with its
-        // header in one step.
+        // An append and its acknowledgement are the two messages of every write. As a fast path, the fields of each are
+        // written together with its record header in one copy.
         let (kind, flags, count) = match body {
             Body::Append { prev, commit, runs } => {
                 assert!(runs.len() <= APPEND_RUNS_MAX, "append of {} runs", runs.len());
@@ -261,7 +261,8 @@ impl FrameBuilder {
         }
     }
 
-    /// A table of lengths, then the small runs; the large ones go to the tail.
+    /// Writes a table of the runs' lengths, followed by the small runs. Large runs are added to the frame's tail
+    /// without a copy.
     #[inline(always)]
     fn push_runs(&mut self, runs: &[Run]) {
         for run in runs {
@@ -289,7 +290,7 @@ impl FrameBuilder {
         self.parts.extend(run.shared_parts().into_iter().filter(|part| !part.is_empty()));
     }
 
-    /// Unlike the `put` methods, `extend_from_slice` is inlined, so a constant length needs no call.
+    /// Unlike the `put` methods, `extend_from_slice` is inlined, so copying a constant length needs no function call.
     #[inline(always)]
     fn push_u64s<const N: usize>(&mut self, values: [u64; N]) {
         self.head.extend_from_slice(values.map(u64::to_le_bytes).as_flattened());

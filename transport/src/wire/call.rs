@@ -32,7 +32,7 @@ pub enum CallKind {
     Request {
         /// The number of the service. The receiver refuses one that it does not know.
         service: u8,
-        /// The caller's remaining time.
+        /// The time that remains until the caller's deadline, in nanoseconds.
         timeout_nanos: u64,
     },
     /// A reply.

@@ -30,7 +30,7 @@ pub struct Chunk {
     pub term: Term,
     /// The snapshot's log position and membership. Present only in a stream's first chunk.
     pub meta: Option<Box<SnapshotMeta>>,
-    /// The sender's number of this stream.
+    /// The ID that the sender has assigned to this snapshot transfer.
     pub stream_id: u64,
     /// Where `data` starts in the snapshot, in bytes.
     pub offset: u64,
@@ -46,13 +46,13 @@ pub struct Chunk {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ChunkOutcome {
-    /// Everything before `offset` was taken; go on.
+    /// The receiver has accepted all bytes before `offset`, and the sender should continue.
     Accepted = 0,
-    /// The stream was refused: end it. A later snapshot may be taken.
+    /// The receiver refuses this transfer, so the sender should end it. The receiver may still accept a later snapshot.
     Refused = 1,
     /// The whole snapshot is durable at the receiver.
     Done = 2,
-    /// The receiver is at its stream limit and dropped the chunk. Retry later.
+    /// The receiver is at its limit of concurrent snapshot transfers, and dropped the chunk. Retry later.
     Busy = 3,
 }
 
@@ -77,7 +77,7 @@ pub struct ChunkStatus {
     pub outcome: ChunkOutcome,
     /// The receiver is busy, or refuses, because the snapshot does not fit on its disk.
     pub no_space: bool,
-    /// The unacknowledged bytes that the receiver can buffer; 0 if it does not say.
+    /// The number of unacknowledged bytes that the receiver can buffer, or 0 if the receiver states no limit.
     pub window: u32,
 }
 
@@ -86,12 +86,12 @@ pub struct ChunkStatus {
 pub enum SnapshotFrame {
     /// A piece of a snapshot.
     Chunk(Chunk),
-    /// An answer to a stream.
+    /// The receiver's status reply for a snapshot transfer.
     Status(ChunkStatus),
 }
 
 impl SnapshotFrame {
-    /// Takes a frame of the snapshot lane apart. Chunk data shares the frame's memory.
+    /// Decodes a frame of the snapshot lane. Chunk data shares the frame's memory.
     ///
     /// # Errors
     /// When the bytes are neither a chunk nor a status, or the data does not match its checksum.

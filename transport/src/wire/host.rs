@@ -32,11 +32,12 @@ pub struct HostHeartbeat {
     pub writing_nanos: u64,
     /// The latency of the sender's recent log syncs, in nanoseconds; 0 if unknown.
     pub sync_nanos: u64,
-    /// The sender suspects the receiver, so the link works in this direction only.
+    /// The sender suspects that the receiver has failed. If this heartbeat arrives, the link therefore works only from
+    /// the sender to the receiver.
     pub suspects_receiver: bool,
-    /// Replicas that the sender has started since its own start.
+    /// The number of replicas that the sending host has started since its process started.
     pub starts: u64,
-    /// The durable position of the sender's store.
+    /// The sequence number of the last durable journal record in the sender's store.
     pub place: u64,
     /// The sender's quiesced leaders that have a member on the receiver.
     pub led: QuiescedSum,
@@ -44,7 +45,7 @@ pub struct HostHeartbeat {
     pub followed: QuiescedSum,
 }
 
-/// The sums of a heartbeat, by bucket.
+/// The hash sums of the quiesced groups that a heartbeat carries, broken down by bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Digest {
     /// The sender's quiesced leaders that have a member on the receiver.
@@ -70,11 +71,11 @@ pub struct QuiescedGroup {
     pub group: GroupId,
     /// The group's epoch.
     pub epoch: GroupEpoch,
-    /// The following replica.
+    /// The follower's replica ID.
     pub member: ReplicaId,
     /// The term.
     pub term: Term,
-    /// The leading replica.
+    /// The leader's replica ID.
     pub leader: ReplicaId,
     /// The leader quiesced without this member.
     pub lagging: bool,
@@ -103,7 +104,8 @@ pub struct StoppedReplica {
     pub as_of: Starts,
 }
 
-/// The origin of one of the sender's replicas, which may conflict with the receiver's.
+/// States how the group of one of the sender's replicas began (its origin), so that the receiver can detect a conflict
+/// with its own replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OriginNotice {
     /// The group.
@@ -118,7 +120,8 @@ pub struct OriginNotice {
     pub wants_reply: bool,
 }
 
-/// Identifies one exchange that confirms reads.
+/// Identifies one request and reply between two hosts, with which leaders confirm their leadership for linearizable
+/// reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadCheck {
     /// The incarnation of the host that asks.
@@ -135,9 +138,9 @@ pub struct ReadCheck {
 pub struct LeadershipStatus {
     /// The sender's incarnation.
     pub incarnation: u64,
-    /// How long the status holds unless it is repeated, in nanoseconds.
+    /// How long this status stays valid unless it is sent again, in nanoseconds.
     pub valid_nanos: u64,
-    /// The sender takes no leaders.
+    /// Whether the sender is being drained, and so accepts no leadership of groups.
     pub draining: bool,
     /// The number of groups that the sender leads, if it takes part in balancing.
     pub leaders: Option<u32>,
@@ -175,7 +178,7 @@ impl StalledWorkers {
 pub enum HostMessage {
     /// A heartbeat.
     Heartbeat(HostHeartbeat),
-    /// Per-bucket sums, sent when heartbeat sums differ.
+    /// The hash sums of quiesced groups for each bucket. Sent when the total sums in the heartbeats differ.
     Digest(Box<Digest>),
     /// The quiesced replicas in the differing buckets, at most [`HOST_ITEMS_MAX`].
     Quiesced(Side, Vec<QuiescedGroup>),
@@ -183,22 +186,23 @@ pub enum HostMessage {
     Differing(Vec<GroupId>),
     /// Replicas that have stopped although their host is running, at most [`HOST_ITEMS_MAX`].
     Gone(Vec<StoppedReplica>),
-    /// Whether the sender takes leaders.
+    /// The sender's health, and whether it accepts the leadership of groups.
     Leadership(LeadershipStatus),
     /// Origins to compare, at most [`HOST_ITEMS_MAX`].
     Origins(Vec<OriginNotice>),
-    /// Asks which followers on the receiver are delegated to the sender. Sent only to a host that has accepted
-    /// delegation.
+    /// Asks which followers on the receiver have delegated failure detection to their host and follow a leader on the
+    /// sender. Sent only to a host that has accepted delegation.
     ReadCheck(ReadCheck),
-    /// The reply to a read check: the sum over the delegated followers, as in [`HostHeartbeat::followed`].
+    /// The reply to a read check: the count and hash sum of the delegated followers, as in [`HostHeartbeat::followed`].
     ReadReply(ReadCheck, QuiescedSum),
-    /// A rollback check: does the history of the receiver's store include this incarnation and position?
+    /// Asks whether the receiver's store has ever reached this journal position in this incarnation. If not, the store
+    /// was rolled back to an older copy.
     RollbackCheck {
         /// The store.
         store: StoreId,
         /// The incarnation.
         incarnation: u64,
-        /// The durable position.
+        /// The durable journal position that the sender has seen from that incarnation.
         place: u64,
     },
     /// The reply to a rollback check.
@@ -209,7 +213,8 @@ pub enum HostMessage {
         place: u64,
         /// The replying host's current incarnation.
         incarnation: u64,
-        /// Whether the store's history includes the incarnation and the position that were asked about.
+        /// Whether the store has reached the journal position that was asked about in that incarnation, and so was not
+        /// rolled back.
         follows: bool,
     },
 }
@@ -249,7 +254,7 @@ impl HostMessage {
         matches!(frame, [BODY_HOST, _, LEADERSHIP, ..])
     }
 
-    /// The frame. Panics on a list of more than [`HOST_ITEMS_MAX`] items: a caller's mistake.
+    /// Encodes the message as a frame. Panics on a list of more than [`HOST_ITEMS_MAX`] items: a caller's mistake.
     pub fn encode(&self) -> Bytes {
         let (kind, side, count, item_bytes) = match self {
             Self::Heartbeat(beat) => (HEARTBEAT, u8::from(beat.suspects_receiver), 0, HEARTBEAT_BYTES),

@@ -8,7 +8,7 @@ use longboat_raft::{
 };
 use smallvec::SmallVec;
 
-/// A received message with its group and history.
+/// A received message with its group, and the sender's epoch and fingerprint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incoming {
     /// The group that it belongs to.
@@ -207,7 +207,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
         Ok(())
     }
 
-    /// Decodes the next packed commit if it is wanted.
+    /// Decodes the next `Commit` message of a packed record, unless the `wanted` filter rejects its group.
     fn commit(&mut self, place: &mut Option<Incoming>) -> Result<(), WireError> {
         let mut fields = Fields(&self.frame[self.at..self.at + COMMIT_BYTES]);
         self.at += COMMIT_BYTES;
@@ -223,7 +223,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
         Ok(())
     }
 
-    /// Decodes the next record if it is wanted.
+    /// Decodes the next record, unless the `wanted` filter rejects its group.
     fn record(&mut self, place: &mut Option<Incoming>) -> Result<(), WireError> {
         let mut fields = Fields(&self.frame[self.at..self.records_end]);
         let header = Header::read(&mut fields)?;
@@ -376,7 +376,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
         Ok(())
     }
 
-    /// Passes over the runs that an unwanted record has in the tail.
+    /// Advances past a skipped record's large runs in the frame's tail.
     fn skip_tail(&mut self, header: &Header, start: usize) -> Result<(), WireError> {
         let table = match header.kind {
             kind::APPEND => start + APPEND_FIXED_BYTES,

@@ -238,7 +238,7 @@ proptest! {
     ) {
         let mut bytes = frame_of(&sent).to_vec();
         for (at, bit) in flips {
-            // Most flips go where they reach the most code: the first records.
+            // Flip most bits in the frame's first records, where a flip exercises the most decoding code.
             let at = if at % 3 == 0 { at % bytes.len() } else { at % bytes.len().min(200) };
             bytes[at] ^= 1 << bit;
         }

@@ -1,12 +1,15 @@
-//! The frames of hosts that a restore has put on a timeline: a seal around any other frame, and statements.
+//! The frames of hosts that a restore has put on a new timeline. A *seal* is a header that adds the sender's timeline
+//! to any other frame. A *statement* is a frame in which a host describes its timeline.
 //!
-//! A frame without a seal belongs to timeline zero. A seal is a part of its own, so that sealing copies nothing. The
-//! transport's checksum then covers only the seal, so the seal carries the checksum of the next part.
+//! A frame without a seal belongs to timeline zero. A seal is sent as a separate buffer before the frame's other parts,
+//! so that sealing copies nothing. The transport's checksum then covers only the seal, so the seal carries the checksum
+//! of the next part.
 
 use super::{BODY_SEALED, BODY_STATEMENT, Fields, Parts, WIRE_VERSION, WireError};
 use bytes::{BufMut, Bytes};
 
-/// Kind, version, zero (2), length of the checked part (4), its checksum (4), zero (4), timeline (8), zero (8).
+/// The size of a seal: kind, version, zero (2), length of the checksummed part (4), its checksum (4), zero (4),
+/// timeline (8), zero (8).
 const SEAL_BYTES: usize = 32;
 /// The most bytes of a statement: enough for 100,000 hosts.
 pub const STATEMENT_BYTES_MAX: usize = 2 << 20;
@@ -20,7 +23,7 @@ pub enum Opened {
     Statement(Bytes),
 }
 
-/// Returns the parts of a frame on `timeline`.
+/// Returns the frame `parts`, preceded by a header (the *seal*) that names the sender's `timeline`.
 pub fn seal(timeline: u64, parts: &[Bytes]) -> Parts {
     let checked = parts.first().map_or(&[][..], |first| &first[..]);
     let mut seal = Vec::with_capacity(SEAL_BYTES);
@@ -30,12 +33,12 @@ pub fn seal(timeline: u64, parts: &[Bytes]) -> Parts {
     std::iter::once(seal.into()).chain(parts.iter().cloned()).collect()
 }
 
-/// Returns the frame of a statement.
+/// Encodes a host's statement about its timeline as a frame.
 pub fn statement(body: &[u8]) -> Bytes {
     [&[BODY_STATEMENT, WIRE_VERSION], body].concat().into()
 }
 
-/// Takes a frame out of its seal, if it has one.
+/// Removes and verifies the frame's timeline header (its *seal*), if it has one.
 ///
 /// # Errors
 /// If a seal or a statement is truncated, oversized, corrupt or of another version.
@@ -58,7 +61,8 @@ pub fn open(frame: Bytes) -> Result<Opened, WireError> {
     Ok(Opened::Frame(timeline, frame.slice(SEAL_BYTES..)))
 }
 
-/// The frame inside any seal, for observers. A statement or a corrupt seal has none.
+/// Returns the frame without its timeline header, for code that only observes traffic. Returns `None` for a timeline
+/// statement or a corrupt header.
 pub fn unsealed(frame: Bytes) -> Option<Bytes> {
     match open(frame) {
         Ok(Opened::Frame(_, frame)) => Some(frame),

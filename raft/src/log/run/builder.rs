@@ -27,8 +27,8 @@ const FIRST_PAYLOAD_BYTES: usize = 256;
 const MANY_PAYLOAD_BYTES: usize = 512;
 /// The most capacity that the thread-local scratch buffer retains, in bytes.
 const KEPT_BYTES_MAX: usize = 4096;
-/// The payload size up to which head and payload share one allocation. Copying this much is cheaper than keeping a
-/// second allocation, with its unused capacity, for the run's lifetime.
+/// The payload size up to which a run's head (header and descriptors) and its payloads share one allocation. Copying
+/// this much is cheaper than keeping a second allocation, with its unused capacity, for the run's lifetime.
 pub(super) const TOGETHER_BYTES_MAX: usize = 1024;
 /// The most payload bytes that a single-entry chunk stores inline. `TINY_BYTES` is the same limit for a run.
 const FEW_BYTES: usize = MEDIUM_BYTES - RUN_HEADER_BYTES - DESCRIPTOR_BYTES;
@@ -98,7 +98,8 @@ impl Payloads {
         Some(many)
     }
 
-    /// Takes the payload of a first entry, copied if it is short.
+    /// Stores the payload of the chunk's first entry. Copies it inline if it is short, and otherwise takes over the
+    /// buffer `written`.
     #[inline]
     fn set_first(&mut self, written: &mut BytesMut) {
         if let Self::Few { len, bytes } = self
@@ -135,7 +136,7 @@ impl Drop for Undo<'_> {
     }
 }
 
-/// An open chunk: entries gathered before they have a place in the log. Sealing turns it into a [`Run`].
+/// An open chunk: entries gathered before they are assigned a term and log indexes. Sealing turns it into a [`Run`].
 #[derive(Debug, Default)]
 pub struct RunBuilder {
     pub(super) descriptors: SmallVec<[u8; DESCRIPTOR_BYTES], INLINE_ENTRIES>,
@@ -182,7 +183,7 @@ impl RunBuilder {
         self.descriptors.is_empty()
     }
 
-    /// Bytes that the run would take.
+    /// The encoded size of the run that sealing this chunk would produce, in bytes.
     #[inline]
     pub fn encoded_len(&self) -> usize {
         let header = if self.is_empty() { 0 } else { RUN_HEADER_BYTES };
@@ -201,7 +202,7 @@ impl RunBuilder {
         if matches!(&self.payloads, Payloads::Many(payload) if payload.capacity() - payload.len() >= len) {
             return;
         }
-        // The last entry may exceed the byte limit.
+        // Add one, because the chunk's last entry is allowed to exceed the byte limit.
         let entries = entries.min(left / (len + DESCRIPTOR_BYTES) + 1);
         self.payloads.many().reserve(entries * len);
         self.descriptors.reserve(entries);
@@ -280,7 +281,8 @@ impl RunBuilder {
     /// Adds the descriptor of an entry whose payload has already been written.
     #[inline]
     fn describe(&mut self, kind: EntryKind, (flags, codec): (u8, PayloadCodec), sequence: u64, len: usize) {
-        // Assembled as one integer: copying after bytewise writes would stall store forwarding.
+        // The descriptor is assembled as one integer, because copying it right after bytewise writes would stall the
+        // CPU's store forwarding.
         let front = u64::from(kind as u8) | u64::from(flags) << 8 | u64::from(codec as u8) << 16 | (len as u64) << 32;
         let d = (u128::from(front) | u128::from(sequence) << 64).to_le_bytes();
         if self.descriptors.len() == INLINE_ENTRIES && !self.descriptors.spilled() {
@@ -289,7 +291,7 @@ impl RunBuilder {
         self.descriptors.push(d);
     }
 
-    /// Writes the payload of the chunk's first entry. Keeps no bytes if `write` panics.
+    /// Writes the payload of the chunk's first entry. Leaves the chunk unchanged if `write` panics.
     fn write_first(&mut self, bytes_max: usize, write: impl FnOnce(&mut BytesMut)) -> Result<usize, usize> {
         FIRST.with(|first| {
             // The shared buffer is already in use only if a `write` callback fills another chunk.

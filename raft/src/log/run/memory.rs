@@ -21,7 +21,7 @@ pub(super) enum Memory {
     Shared(Shared),
 }
 
-/// The bytes come first, so that their words are aligned.
+/// A run stored inline. `bytes` is the first field, so that the run's 8-byte words are aligned.
 #[derive(Clone)]
 #[repr(C)]
 pub(super) struct Small {
@@ -30,8 +30,8 @@ pub(super) struct Small {
     kinds: Kinds,
 }
 
-/// `count`, `term`, `first` and `kinds` are where [`Small`] has them, so reading them needs no branch. The last field
-/// provides the niche for `Memory`'s discriminant, which leaves all earlier bytes to `Small`.
+/// `count`, `term`, `first` and `kinds` are at the same offsets as in [`Small`], so reading them needs no branch on the
+/// variant. The last field provides the niche for `Memory`'s discriminant, which leaves all earlier bytes to `Small`.
 #[derive(Clone)]
 #[repr(C)]
 pub(super) struct Shared {
@@ -50,8 +50,8 @@ pub(super) struct Shared {
     niche: bool,
 }
 
-/// A summary of the kinds of a run's entries. Every stage needs the summary, and the run's head has often left the CPU
-/// cache.
+/// A summary of the kinds of a run's entries. Every stage of processing needs the summary, and reading it from the
+/// run's head would often miss the CPU cache.
 #[derive(Clone, Copy)]
 pub(super) struct Kinds(u8);
 
@@ -60,7 +60,7 @@ impl Kinds {
     const CONFIG: u8 = 0x80;
     const SEVERAL: u8 = 0x7f;
 
-    /// The kinds of the run that begins with `head`. The kinds in `head` must be valid.
+    /// Summarizes the entry kinds of the run that begins with `head`. The kinds in `head` must be valid.
     #[inline]
     fn of(head: &[u8], has_config: bool) -> Self {
         let sole = if le32(head, 4) == 1 { head[RUN_HEADER_BYTES] } else { Self::SEVERAL };
@@ -142,7 +142,7 @@ impl Memory {
         }
     }
 
-    /// The bytes of head and payload area.
+    /// The total length of the run's head and payload area, in bytes.
     #[inline]
     pub(super) fn encoded_len(&self) -> usize {
         match self {

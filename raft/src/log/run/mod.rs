@@ -224,7 +224,7 @@ impl Run {
         self.head()[1] & STRIPPED != 0
     }
 
-    /// The run as a witness gets it.
+    /// Returns this run as it is sent to a witness: without payloads, except those of membership changes.
     pub fn strip(&self) -> Self {
         if self.is_stripped() {
             return self.clone();
@@ -284,7 +284,7 @@ impl Run {
         self.memory.shared_parts()
     }
 
-    /// Bytes of this run on the wire and in the journal.
+    /// The encoded size of this run on the wire and in the journal, in bytes.
     #[inline]
     pub fn encoded_len(&self) -> usize {
         self.memory.encoded_len()
@@ -310,8 +310,8 @@ impl Run {
         }
     }
 
-    /// Verifies both checksums of the run at the front of `input`, and takes that run. Shares the memory of `input`
-    /// unless the run is small.
+    /// Verifies both checksums of the run at the front of `input`, and removes that run from `input`. Shares the memory
+    /// of `input` unless the run is small.
     #[inline(always)]
     pub fn decode(input: &mut Bytes) -> Result<Self, RunError> {
         let (head_len, payload_len) = Self::measure(input)?;
@@ -350,7 +350,8 @@ impl Run {
         Ok((RUN_HEADER_BYTES + count * DESCRIPTOR_BYTES + session_len, payload_len))
     }
 
-    /// Checks the run at the front of `input` as [`Run::decode`] does, without taking it. Returns its length in bytes.
+    /// Checks the run at the front of `input` as [`Run::decode`] does, without consuming it. Returns its length in
+    /// bytes.
     ///
     /// # Errors
     /// Fails in the same cases as [`Run::decode`].
@@ -382,7 +383,7 @@ impl Run {
         &self.head()[at..at + DESCRIPTOR_BYTES]
     }
 
-    /// Bytes that the entry has in the payload area.
+    /// The length of entry `i`'s payload in the payload area, in bytes.
     fn payload_len(&self, i: usize) -> usize {
         let d = self.descriptor(i);
         if self.is_stripped() && d[0] != EntryKind::Config as u8 { 0 } else { le32(d, 4) as usize }
@@ -447,7 +448,7 @@ impl Run {
     }
 }
 
-/// Bytes of these runs on the wire and in the journal.
+/// The total encoded size of these runs on the wire and in the journal, in bytes.
 #[inline]
 pub fn encoded_len(runs: &[Run]) -> usize {
     match runs {
@@ -593,8 +594,8 @@ fn check(head: &[u8], payload: &[u8]) -> Result<bool, RunError> {
     Ok(has_config)
 }
 
-/// Starts from the payload's checksum instead of summing that field, so that the remaining input consists of whole
-/// words.
+/// Computes the head's checksum. The CRC starts from the stored payload checksum instead of including that 4-byte field
+/// in its input, so that the input consists of whole 8-byte words.
 #[inline(never)]
 fn head_crc(head: &[u8]) -> u32 {
     let crc = crc32c(le32(head, SUMMED_BYTES), &head[..SUMMED_BYTES]);

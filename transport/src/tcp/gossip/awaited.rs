@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 /// The seeds of a host that has not yet met another host. `Display` prints the seeds, and why the last attempt failed.
 #[derive(Clone, Debug)]
 pub struct AwaitedSeeds {
-    /// The host is one of its own seeds, as the first host of a cluster is.
+    /// Whether this host appears in its own list of seeds, as the first host of a cluster does.
     pub may_be_first: bool,
     others: BTreeSet<String>,
     failure: Option<String>,
@@ -37,7 +37,8 @@ impl AwaitedSeeds {
     pub(super) fn resolved(&mut self, seed: &Address, addresses: &[SocketAddr], own: &BTreeSet<SocketAddr>) {
         let Some(first) = addresses.iter().find(|address| own.contains(address)) else { return };
         self.may_be_first = true;
-        // A name such as `localhost` has an address of each family.
+        // Ignore the addresses of the other IP family. A name such as `localhost` has both an IPv4 and an IPv6 address,
+        // and this host may listen on only one.
         if addresses.iter().all(|address| own.contains(address) || address.is_ipv4() != first.is_ipv4()) {
             self.others.remove(&seed.to_string());
         } else {

@@ -17,12 +17,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// A host that has peers queries its seeds once in this many rounds, to join the parts of a split cluster.
+/// A host that has peers queries its seeds once in this many rounds, to reconnect sets of hosts that do not know of
+/// each other.
 const SEED_ROUNDS: u64 = 10;
 /// The most concurrent queries.
 const QUERIES_MAX: usize = 32;
-/// How long an address that has answered is not queried again. The host is being dialled meanwhile, and further
-/// handshakes would only slow down a seed that is busy.
+/// How long an address that has answered is not queried again. The host that answered is being dialled meanwhile, and
+/// further handshakes would only slow down a seed that is busy.
 const REQUERY_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum interval between two warnings about seeds, and between two warnings about the `hosts` file.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -93,7 +94,8 @@ pub(super) fn run(transport: &TcpTransport) {
         }
         gossip.sockets.wait(next_round.saturating_duration_since(Instant::now()), &|| false, &mut events);
     }
-    // A thread that starts after the host has closed must not write to its directory.
+    // Save the table only if a round has run. A thread that starts after the host has closed must not write to the
+    // host's data directory.
     if number > 0 {
         rounds.save();
     }
@@ -123,7 +125,7 @@ impl Rounds<'_> {
         }
     }
 
-    /// Handles received frames and requests for an early exchange.
+    /// Handles the received gossip frames, and the requests to gossip with certain hosts before the next round.
     fn answer(&mut self) {
         let inbox = std::mem::take(&mut *self.gossip.inbox.lock());
         for (from, frame, shares_history) in inbox.frames {
@@ -147,11 +149,13 @@ impl Rounds<'_> {
     }
 
     fn merge(&self, theirs: &Table, shares_history: bool) {
-        // A host that is empty, or waits for a timeline, may find its own cluster through any other host.
+        // Ignore the table of a peer that is not known to be on this host's timeline. The exception is a local host
+        // that is empty or still waits for a timeline, because it may find its own cluster through any other host.
         if !shares_history && self.shared.screen.own().is_some_and(|own| own.timeline.is_some()) {
             return;
         }
-        // A restore may have brought a retired host back.
+        // Accept retirements only from a peer on this host's timeline, because a restore may have brought a retired
+        // host back.
         for &host in theirs.retired().iter().filter(|_| shares_history) {
             self.gossip.retire(&mut self.gossip.state.lock(), host);
         }

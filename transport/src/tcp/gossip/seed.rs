@@ -1,7 +1,7 @@
 //! Asks which host listens at an address, with a probe that expects no particular host.
 //!
-//! Invariants: the answer is used only after the certificate is matched to it. It yields an address to dial and nothing
-//! else, so it never reaches fencing.
+//! Invariants: the answer is used only after the peer's certificate is checked against the host ID in the answer. The
+//! answer yields an address to dial and nothing else, so it can never cause replicas to be fenced.
 
 use crate::discovery::Record;
 use crate::tcp::Shared;

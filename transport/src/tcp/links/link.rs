@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 const FRAME_BYTES_MAX: usize = CALL_BYTES_MAX + (2 << 20);
 /// The frame with which a side shows that it is alive.
 const KEEPALIVE: &[u8] = &[0];
-/// The keepalive intervals while a large frame arrives, and while the link is idle. The peer's pings wait behind a
-/// large frame.
+/// The intervals between keepalives while a large frame is arriving, and while the link is idle. The first is short
+/// because the peer's pings are queued behind its large frame, and so get no replies.
 const RECEIVING_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A connection is closed once nothing has arrived for this long, or its queued output has made no progress for this
@@ -39,7 +39,7 @@ impl FrameReader {
     pub fn next_frame(&mut self) -> io::Result<Option<Bytes>> {
         let invalid = |reason: String| io::Error::new(ErrorKind::InvalidData, reason);
         if self.0.is_empty() {
-            // Releases the buffer to the frames that share it.
+            // Drop this reference to the buffer, so that its memory is freed with the last frame that points into it.
             self.0 = BytesMut::new();
         }
         if self.0.len() < FRAME_HEADER_BYTES {
@@ -74,7 +74,8 @@ pub(super) struct Link {
     received_at: Instant,
     /// When bytes were last written to the socket, or when the output was last empty.
     sent_at: Instant,
-    /// No further event will come, so a short read does not mean that the socket is exhausted.
+    /// The peer has closed or the socket has failed. No further readiness event will come, so reading must continue
+    /// even after a short read.
     has_ended: bool,
 }
 
@@ -114,7 +115,7 @@ impl Link {
         if unsent > IDLE_INTERVAL && self.output.is_empty() { self.send(&[KEEPALIVE]) } else { Ok(()) }
     }
 
-    /// Queues a frame, and writes what the socket takes.
+    /// Queues a frame, and writes as much as the socket accepts.
     pub(super) fn send(&mut self, parts: &[impl AsRef<[u8]>]) -> io::Result<()> {
         let (parts, was_empty) = (parts.iter().map(AsRef::as_ref), self.output.is_empty());
         let len = parts.clone().map(<[u8]>::len).sum();

@@ -15,11 +15,11 @@ const RENEWAL_WAIT: Duration = Duration::from_secs(2);
 /// The longest time between two checks for expiry, because the wall clock may jump.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a review has found so far.
+/// What the current check of all connections against the TLS policy has found so far.
 #[derive(Default)]
 struct Census {
     plaintext: usize,
-    /// At least one outdated connection waits for its turn.
+    /// At least one connection with outdated TLS settings is waiting to be replaced.
     has_waiting: bool,
     /// At least one connection is being replaced.
     has_renewing: bool,

@@ -25,7 +25,7 @@ use x509_cert::der::Decode;
 /// The size limit of a host's certificates in DER. Peers accept no handshake message above 64 KiB.
 const CHAIN_BYTES_MAX: usize = 32 << 10;
 
-/// The algorithms, with the cheapest cipher first.
+/// The cryptographic algorithms for TLS, with the cheapest cipher suite first.
 #[allow(deprecated, reason = "ring has no post-quantum key exchange; docs/operate/security.md says so")]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![
@@ -165,11 +165,11 @@ impl Trust {
 
     fn verify(&self, chain: &[CertificateDer<'_>], way: Direction, expected: String) -> Result<Validity, Refusal> {
         let (validity, found) = (self.validity(chain, way)?, dns_names(chain)?);
-        // Compared literally: a wildcard would let one host speak for all.
+        // Compare the names literally, because a wildcard certificate would let one host impersonate all hosts.
         if found.contains(&expected) { Ok(validity) } else { Err(Refusal::Name { expected, found }) }
     }
 
-    /// Checks a chain, whatever its names are.
+    /// Validates a certificate chain without checking the names in it, and returns its expiry and renewal times.
     fn validity(&self, chain: &[CertificateDer<'_>], way: Direction) -> Result<Validity, Refusal> {
         let (leaf, intermediates) = chain.split_first().ok_or(Refusal::Missing)?;
         let (certificate, now) = (EndEntityCert::try_from(leaf)?, SystemTime::now());
@@ -180,7 +180,7 @@ impl Trust {
         let algorithms = PROVIDER.signature_verification_algorithms.all;
         let path = certificate.verify_for_usage(algorithms, &anchors, intermediates, time, usage, None, None)?;
 
-        // A renewed CA may be listed beside its predecessor.
+        // The CA file may list a renewed CA certificate beside its predecessor, so use the one that expires last.
         let authorities = unexpired.filter(|(anchor, _)| anchor == path.anchor()).map(|(_, validity)| *validity);
         let authority =
             authorities.max_by_key(|validity| validity.expires).expect("the path ends at one of the anchors");
@@ -251,7 +251,8 @@ impl Loaded {
 }
 
 impl Validity {
-    /// Tools renew a certificate after half or two thirds of its lifetime, which may be hours.
+    /// The longest warning period before a certificate's expiry. Short-lived certificates get a shorter period, because
+    /// tools renew a certificate only after half or two thirds of its lifetime, which may be just hours.
     const NOTICE_MAX: Duration = Duration::from_secs(14 * 86_400);
     const LIFETIME_PER_NOTICE: u32 = 4;
 

@@ -1,5 +1,5 @@
-//! Completes an elliptic curve key that lacks its optional public part, as keys from Java do. The ring crate requires
-//! the public part, and checks it against the private part.
+//! Adds the optional public part to an elliptic curve private key that lacks it, as keys from Java do. The ring crate
+//! requires the public part, and checks it against the private part.
 
 use rustls::pki_types::PrivateKeyDer;
 use x509_cert::Certificate;

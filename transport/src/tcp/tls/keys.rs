@@ -1,4 +1,5 @@
-//! Names the key of a CA that cannot be used. webpki reports only a bad signature, or a list of object identifiers.
+//! Describes a CA's unsupported key type, for error messages. webpki reports only a bad signature, or a list of object
+//! identifiers.
 
 use rustls::pki_types::CertificateDer;
 use x509_cert::Certificate;

@@ -14,7 +14,8 @@ const BINARY: &str = "found binary data or two encodings, which is not in PEM fo
 pub(super) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
     let text = decode(pem)?;
     let all = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(|_| MALFORMED)?;
-    // rustls skips a section that it does not recognize, and a CA must not be dropped silently.
+    // Count the certificate markers as a cross-check. rustls skips a PEM section that it does not recognize, and a CA
+    // must not be dropped silently.
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let markers: usize = lines.map(|line| line.matches(" CERTIFICATE-").count()).sum();
     match all.len() {

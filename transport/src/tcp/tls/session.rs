@@ -1,4 +1,5 @@
-//! A [`Connection`] that encrypts another one. Its readiness events stay those of the socket beneath.
+//! A [`Connection`] that encrypts another one. It has no readiness events of its own, and relies on those of the
+//! underlying socket.
 //!
 //! Two invariants make this sharing of events work:
 //! - A read returns all that it has decrypted, because no event would announce plaintext that was kept here.
@@ -16,11 +17,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// The most bytes that are encrypted ahead of the socket, or read from it at once. They stay in the processor's cache.
+/// The most bytes that are encrypted before they are written to the socket, or that are read from it at once. A batch
+/// of this size stays in the processor's cache.
 const BATCH_BYTES_MAX: usize = 128 << 10;
 /// The smallest read from the socket: enough for most handshakes.
 const BATCH_BYTES_MIN: usize = 4 << 10;
-/// The most batches per read, since records may hold more padding than data.
+/// The most batches of ciphertext that one read processes. The limit is needed because TLS records may contain mostly
+/// padding, and so never fill the caller's buffer.
 const BATCHES_MAX: usize = 16;
 
 /// A TLS connection.
@@ -30,7 +33,8 @@ pub struct Session {
     direction: Direction,
     /// The credentials that this host presented.
     ours: Arc<Credentials>,
-    /// Never contended: the lane's lock or the polling thread owns the connection.
+    /// This lock is never contended, because a connection is used only under its lane's lock or only by the polling
+    /// thread.
     state: Mutex<State>,
 }
 
@@ -39,7 +43,8 @@ struct State {
     tls: rustls::Connection,
     /// The bytes that were read from the socket, and not yet given to `tls`.
     ciphertext: BytesMut,
-    /// The next write starts with a byte that has been encrypted already.
+    /// The last write reported its final byte as unwritten although that byte was encrypted, so the next write must
+    /// skip its first byte.
     withheld: bool,
     /// The caller's token and events.
     watched: (u64, EventFlags),
@@ -148,7 +153,8 @@ impl State {
     /// Sends TLS's own protocol messages, for which no caller is waiting. If they do not fit, watches the socket for
     /// writability. The caller reads on that event, and the read calls this method again.
     fn send_own(&mut self, socket: &dyn Connection) -> Result<(), Errno> {
-        // A broken connection shows when it is read, after the data that has arrived.
+        // Ignore a write error. A broken connection is detected by a read, after the data that has already arrived is
+        // delivered.
         let awaits_room = !self.withheld && self.flush(socket) == Ok(false);
         if std::mem::replace(&mut self.awaits_room, awaits_room) == awaits_room { Ok(()) } else { self.watch(socket) }
     }

@@ -1,6 +1,7 @@
 //! Certificates of people and programs that are not hosts, and TLS on their connections to a host's endpoint.
 //!
-//! Invariant: a role's name is never a host's name, so the Raft port refuses a role, and the endpoint refuses a host.
+//! Invariant: the DNS name in a role's certificate is never that of a host. So the Raft port refuses a role's
+//! certificate, and the endpoint refuses a host's certificate.
 
 use super::super::{Direction, Refusal};
 use super::{Credentials, CredentialsError, Loaded, Pem, any_host_client, dns_names};
@@ -37,7 +38,7 @@ impl CertificateRole {
     fn parse(self, name: &str) -> Option<(&str, u64)> {
         let (subject, deployment_id) = split_name(name)?;
         let holder = [self, Self::Admin].into_iter().find_map(|role| subject.strip_suffix(&format!(".{role}")))?;
-        // A wildcard names nobody.
+        // Reject a wildcard name, which identifies no particular holder.
         (!holder.starts_with('*')).then_some((holder, deployment_id))
     }
 }
@@ -180,7 +181,8 @@ impl EndpointSession {
         self.0.peer_certificates().unwrap_or_default()
     }
 
-    /// Like [`Read::read`]. Messages must mark their own end, because a connection that was cut just ends.
+    /// Like [`Read::read`]. A connection that was cut reads as a normal end of stream, so the caller's messages must
+    /// mark their own end.
     ///
     /// # Errors
     /// Fails if the socket or TLS does.
@@ -221,7 +223,8 @@ impl EndpointSession {
         Ok(())
     }
 
-    /// Decrypts the records that `wire` completes.
+    /// Feeds the received ciphertext `wire` to the session, and delivers the plaintext of each TLS record that is now
+    /// complete.
     pub(in crate::tcp) fn decrypt(&mut self, mut wire: &[u8], mut deliver: impl FnMut(&[u8])) -> io::Result<()> {
         while !wire.is_empty() {
             if self.0.read_tls(&mut wire)? == 0 {
