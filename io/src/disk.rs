@@ -45,7 +45,8 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn exists(&self, path: &Path) -> io::Result<bool>;
     /// Makes the names in a directory durable. Blocks.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Opens a descriptor that only occupies a slot. Returns `None` if this file system uses no descriptors.
+    /// Opens a spare file descriptor, whose only purpose is to be closed when the process runs out of descriptors.
+    /// Returns `None` if this file system uses no descriptors.
     fn spare_descriptor(&self) -> io::Result<Option<OwnedFd>> {
         Ok(None)
     }

@@ -9,7 +9,7 @@ pub const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 static LIMIT_BYTES: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
 
-/// Records the memory limit of the process. Only the first call counts.
+/// Records the memory limit of the process. Calls after the first have no effect.
 pub fn set_limit(bytes: u64) {
     LIMIT_BYTES.get_or_init(|| bytes);
 }

@@ -42,7 +42,7 @@ impl Job for Box<dyn Job> {
 
 /// Runs jobs to their end.
 pub trait Spawner: Send + Sync + 'static {
-    /// Takes a job. Never blocks.
+    /// Accepts a job and schedules it to run. Never blocks.
     fn spawn(&self, job: Box<dyn Job>);
 
     /// Like [`Self::spawn`], for a job that may block indefinitely. The job takes no thread from other jobs.
@@ -77,13 +77,13 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Enters user code until the guard is dropped.
+    /// Marks the thread as being in user code until the guard is dropped.
     pub fn inside(&self) -> impl Drop + '_ {
         self.pass();
         Passing(self)
     }
 
-    /// Leaves user code for a callback until the guard is dropped.
+    /// Marks the thread as being outside user code, during a callback from that code, until the guard is dropped.
     pub fn outside(&self) -> impl Drop + '_ {
         self.pass();
         Passing(self)

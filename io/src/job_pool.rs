@@ -1,7 +1,8 @@
 //! The thread pool for background jobs.
 //!
-//! Invariant: all jobs take turns in one FIFO queue. Rayon is given turns rather than jobs, because its threads prefer
-//! local work to injected work, so a few long or blocked jobs would starve new ones.
+//! Invariant: all jobs wait in one FIFO queue. Rayon is not given the jobs, but *turns*: tasks that each run one step
+//! of the oldest queued job. Rayon's threads prefer local work to injected work, so a few long or blocked jobs would
+//! otherwise starve new ones.
 //!
 //! A step that stalls in user code keeps its thread. When the watchdog reports the stall, a thread from a spare pool
 //! takes over the step's slot. The spare pool is created on the first stall. A job that is expected to block gets a

@@ -67,7 +67,7 @@ impl<J> Line<J> {
         }
         let job = state.waiting.pop_front()?;
         if state.waiting.is_empty() {
-            // A burst may have queued a job per group.
+            // A burst may have queued one job per group, so release the queue's excess capacity.
             const JOBS_KEPT: usize = 256;
             state.waiting.shrink_to(JOBS_KEPT);
         }

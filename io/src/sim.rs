@@ -83,7 +83,7 @@ struct State {
     /// The current process. Handles of earlier processes are invalid.
     process: u64,
     locked: Vec<PathBuf>,
-    /// A name or a last handle was removed, so some files may be unreachable.
+    /// Whether a file name was removed or a file's last handle was closed, so that some files may now be unreachable.
     is_loose: bool,
     faults: Vec<Fault>,
     /// The number of injected faults that fired, plus calls refused by a limit.

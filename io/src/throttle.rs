@@ -15,7 +15,7 @@ pub struct Throttle {
     paid: Arc<Mutex<Paid>>,
 }
 
-/// The times at which the bytes admitted so far are paid for.
+/// The times at which the bytes charged so far will have been transferred at the limited rate.
 #[derive(Debug)]
 struct Paid {
     all: Instant,
@@ -30,13 +30,14 @@ impl Throttle {
         Self { bytes_per_s, has_priority: false, paid: Arc::new(Mutex::new(Paid { all: now, with_priority: now })) }
     }
 
-    /// Makes this handle wait only for charges with priority. The other handles wait for all charges.
+    /// Gives this handle priority: it waits only for bytes that were charged through handles with priority. A handle
+    /// without priority waits for all charged bytes.
     #[must_use]
     pub fn with_priority(self) -> Self {
         Self { has_priority: true, ..self }
     }
 
-    /// Charges `bytes` and sleeps until earlier charges are paid for.
+    /// Charges `bytes` against the limit, and sleeps until the limited rate has allowed for all bytes charged earlier.
     pub fn pay(&self, bytes: usize) {
         std::thread::sleep(self.charge(Instant::now(), bytes));
     }

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of draining and of catching up.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
-/// The time between two drains.
+/// The time between two attempts to drain the host.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// Events handled between two flushes of standard output.
 const BATCH_MAX: usize = 1024;
@@ -94,7 +94,7 @@ pub(crate) fn serve_with<S: StateMachine + Default>(
     Ok(host.close(TIMEOUT)?)
 }
 
-/// Drains the host until it can stop safely. While another host is paused, it cannot.
+/// Repeats the drain until the host can stop safely. The host cannot stop safely while another host is paused.
 fn drain(host: &NodeHost, id: u64) -> Result<(), BoxError> {
     let deadline = Instant::now() + RESTART_TIMEOUT;
     loop {

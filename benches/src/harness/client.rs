@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 /// How long a lane waits after a refusal before it calls again.
 const REFUSED_PAUSE: Duration = Duration::from_micros(500);
-/// How often operations of an open loop are called.
+/// How often an open loop submits the operations that have become due.
 const PACE: Duration = Duration::from_micros(200);
 /// The deadline of every operation.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -133,7 +133,7 @@ struct Lane {
     /// The number of operations that are due but not submitted yet.
     owed: usize,
     due: Option<Instant>,
-    /// Operations called so far, modulo 100: decides which are reads.
+    /// The number of operations submitted so far, modulo 100. It decides which operations are reads.
     turn: usize,
     waker: Waker,
     notified: Arc<LaneWaker>,

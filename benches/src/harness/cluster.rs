@@ -204,7 +204,7 @@ impl<S: Machine> Cluster<S> {
         self.groups.iter().filter_map(term).sum()
     }
 
-    /// The committed entries that each group's shortest log lacks, over all groups.
+    /// The number of committed entries that a group's shortest log lacks, summed over all groups.
     pub fn lag_entries(&self) -> u64 {
         let lag = |handles: &[Group<S>; HOSTS]| {
             let infos = handles.each_ref().map(|group| group.info());

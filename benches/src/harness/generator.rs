@@ -24,7 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 const TICK: Duration = Duration::from_micros(1);
 /// The most requests that are sent on a schedule before results are collected again.
 const BURST_MAX: u64 = 4096;
-/// The lag that the open loop's timer can cause. Further lag counts as latency, so that a stall is not hidden.
+/// The delay in sending a request that the open loop's timer alone can cause. Any further delay counts as the request's
+/// latency, so that a stall is not hidden.
 const TIMER_LAG: Duration = Duration::from_millis(2);
 
 /// Running clients. Dropping the generator stops them and abandons their requests.
@@ -177,8 +178,8 @@ impl Generator {
             });
             let mut builder = tokio::runtime::Builder::new_current_thread();
             if matches!(arrivals, Arrivals::Open { .. }) {
-                // Results arrive through the global queue. By default it gets one turn in 31, and new requests starve
-                // it.
+                // Completed requests wake their tasks through tokio's global queue. By default tokio polls that queue
+                // only once in 31 turns, so new requests would starve the completed ones.
                 builder.global_queue_interval(1);
             }
             let runtime = builder.enable_time().build()?;

@@ -37,7 +37,7 @@ impl Link {
         self.carried_bytes.load(Ordering::Relaxed)
     }
 
-    /// Waits until the link accepts `bytes`, and returns when they arrive.
+    /// Waits until the link accepts `bytes`, and returns the time at which they arrive at the other end.
     fn carry(&self, bytes: usize) -> Instant {
         let (now, mut busy_until) = (Instant::now(), self.busy_until.lock());
         let sent = now.max(*busy_until) + Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);

@@ -12,7 +12,7 @@ pub struct Link {
     pub hash: u64,
 }
 
-/// The hash of a history and one more command.
+/// Extends the hash of a sequence of commands by one more command, `serial`.
 pub const fn chained(hash: u64, serial: u64) -> u64 {
     let mixed = (hash ^ serial).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (mixed ^ (mixed >> 29)).wrapping_mul(0xBF58_476D_1CE4_E5B9).rotate_left(31)
@@ -20,8 +20,9 @@ pub const fn chained(hash: u64, serial: u64) -> u64 {
 
 /// A client's acknowledged commands, as the links that a history must have to contain them all.
 ///
-/// A link proves all commands before it in its own history. So it replaces the previous link only if it directly
-/// follows that one. Otherwise the history may have lost commands in between.
+/// A link's hash confirms every command that preceded the link in the state machine that returned it. A new link
+/// therefore replaces the previous link only if it directly follows that link. Otherwise the state machine may have
+/// lost commands between the two links.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Acknowledged(Vec<Link>);
 

@@ -29,8 +29,8 @@ const SURGE_FACTOR: f64 = 5.0;
 const RECOVERED_SHARE: f64 = 0.9;
 /// The seconds for which that share must hold on average, so that one burst does not count.
 const RECOVERED_SECONDS: usize = 3;
-/// Followers have caught up if they lack the ordinary load of at most this many seconds. Some load is always in
-/// transit.
+/// Followers count as caught up if they lag by at most this many seconds' worth of the ordinary load. The lag is never
+/// zero, because some entries are always in transit.
 const CAUGHT_UP_S: f64 = 0.1;
 
 /// The cluster and its load.

@@ -322,7 +322,8 @@ fn count_lost(driver: &mut Driver, hosts: [u64; 3], groups: u64) -> Result<u64, 
     Ok(lost.values().sum())
 }
 
-/// Returns the groups whose history on `host` lacks their link, each with an estimate of the writes that it lacks.
+/// Returns the groups whose hash chain on `host` does not contain the group's link in `links`, each with an estimate of
+/// the number of missing writes.
 fn check_links(driver: &mut Driver, host: u64, links: &BTreeMap<u64, Link>) -> Result<Vec<(u64, u64)>, BoxError> {
     let check = |driver: &mut Driver, group| driver.send(host, &format!("check {group} {}", links[&group].count));
     links.keys().try_for_each(|group| check(driver, *group))?;

@@ -119,7 +119,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<ExternalReport>, BoxE
     let mut hosts = Hosts::start(dir, false)?;
     let own = Client::open(hosts.endpoint())?;
     (1..options.ranges).try_for_each(|range| own.kv.split_at((range * ROWS / options.ranges).to_be_bytes()).wait())?;
-    // This fills the memtables and caches, which would otherwise pass for a leak.
+    // This unmeasured load fills the memtables and caches, whose growth would otherwise look like a memory leak.
     rate(&own.kv, Request::Put, options)?;
 
     let waves = options.churn.div_ceil(WAVE);

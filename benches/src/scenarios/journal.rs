@@ -151,7 +151,7 @@ pub fn run<L: LogDb>(
     let journal_bytes = log.stats().journal_bytes_written - before.journal_bytes_written;
     log.close()?;
     drop(log);
-    // Jobs hold the store's directory.
+    // Background jobs keep the store's directory locked, so wait for them before reopening the store.
     while jobs.running() > 0 {
         thread::sleep(Duration::from_millis(1));
     }
@@ -209,7 +209,8 @@ impl<'a> Load<'a> {
         }));
     }
 
-    /// What a host writes for a group that pins a segment.
+    /// An update that commits all of a group's entries. A host writes it for a group that keeps a journal segment from
+    /// being reused.
     fn commit_all(&self, group: GroupId) -> Update {
         let hard_state = HardState { term: TERM, vote: ReplicaId(1), commit: self.last[group.0 as usize - 1] };
         Update { group, hard_state, ..Default::default() }

@@ -147,7 +147,8 @@ pub fn run(options: &Options, dir: &Path) -> Result<RangesReport, BoxError> {
         let puts: Vec<_> = (0..(1 << 20) / VALUE_BYTES).map(|n| Postcard(Command::Put(key(mib, n), value()))).collect();
         client.propose_batch(LARGE, &puts, TIMEOUT).wait().into_iter().try_for_each(|put| put.map(drop))?;
     }
-    // The first release of a snapshot makes RocksDB compact the loaded files. Each lookup takes one.
+    // The first release of a RocksDB snapshot makes RocksDB compact the loaded files. Each lookup takes and releases
+    // such a snapshot, so these reads trigger that compaction now.
     for client in &clients[..3] {
         client.read(LARGE, &Postcard(Query::Get(key(0, 0))), TIMEOUT).wait()?;
     }

@@ -52,7 +52,7 @@ trait Workload: Sync {
     /// Checks all data, once the clients have ended.
     fn check_all(&self) -> Result<(), BoxError>;
 
-    /// Counts what the hosts must clear by themselves.
+    /// Counts, by kind, the leftover rows that the hosts must delete without a client's help.
     fn leftovers(&self) -> Result<Counts, BoxError> {
         Ok(Counts::new())
     }

@@ -136,7 +136,7 @@ pub fn start_writeback(file: &File, offset: u64, len: u64) {
     let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
-/// Opens a descriptor that only occupies a slot.
+/// Opens a spare file descriptor, whose only purpose is to be closed when the process runs out of descriptors.
 ///
 /// # Errors
 /// If no descriptor is available.

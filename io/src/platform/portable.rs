@@ -67,7 +67,7 @@ pub fn will_read(_file: &File) {}
 /// Leaves all writeback to the sync.
 pub fn start_writeback(_file: &File, _offset: u64, _len: u64) {}
 
-/// Opens a descriptor that only occupies a slot.
+/// Opens a spare file descriptor, whose only purpose is to be closed when the process runs out of descriptors.
 ///
 /// # Errors
 /// If no descriptor is available.

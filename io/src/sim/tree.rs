@@ -1,6 +1,7 @@
 //! The simulated directory tree, both current and durable.
 //!
-//! A change is durable once its directory is synced. Until then a power loss keeps or drops each change independently.
+//! A change to a directory's entries is durable once the directory is synced. Until then a power loss keeps or drops
+//! each change independently.
 //! An entry is lost if its directory is lost.
 
 use super::chance;

@@ -168,7 +168,8 @@ fn failure_to_remove_a_surplus_file_is_not_fatal() {
     for i in 1..=20 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&[1; 40_000]])]);
     }
-    // Run the passes one by one. The first pass begins by naming the rows' file, and those changes must not fail.
+    // Run the checkpoint passes one by one. The first pass begins with metadata calls that give the rows' file its
+    // name, and the injected fault must skip those calls.
     let (mut failed, mut names) = (0, 3);
     while log.stats().pressure_percent > 50 {
         let mut job = log.background_job().expect("a pass is due");

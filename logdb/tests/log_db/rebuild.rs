@@ -1,4 +1,4 @@
-//! Corrupt log rows in real RocksDB files cost their own entries, and never fail the store.
+//! Corruption of log rows in real RocksDB files loses only the entries in those rows, and never fails the store.
 
 use crate::support::*;
 use longboat_logdb::{KeyValue, LogDb, ReadError, Update};

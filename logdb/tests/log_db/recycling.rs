@@ -88,7 +88,7 @@ fn committed_entries_survive_their_segments() {
         let (mut log, groups) = reopen(&mut *host, log);
         assert_eq!((groups[0].last, groups[0].terms.len()), (pos(9, 41), 6));
         assert_eq!(read(&*log.reader(), 1, 1, 40, 100).expect("settled"), wanted);
-        // Compaction reaches the rows, too.
+        // Log compaction also removes the entries that a checkpoint has moved into rows.
         write(&mut *host, &mut *log, vec![Update { compact_to: Some(pos(4, 35)), ..state(1, hard(9, 0, 41)) }]);
         churn(&mut *host, &mut *log, &mut next, 200);
         assert_eq!(read(&*log.reader(), 1, 36, 41, 100).expect("kept").len(), 6);
@@ -336,7 +336,8 @@ fn a_long_backlog_is_checkpointed_in_one_pass_of_few_steps() {
         let rewrites = tails.iter().filter(|tail| pinned.contains(&tail.group));
         write(&mut host, &mut *log, rewrites.map(|tail| Update { cut_tail: Some(Index(1)), ..tail.clone() }).collect());
     }
-    // One pass ends at the first pin. The footers have 5 KB each, and are read and merged.
+    // One checkpoint pass ends at the first pinned segment. The segments' footers are 5 KB each, and are read and
+    // merged.
     assert!(passes <= 2 && reports == 1 && steps < SEGMENTS, "{passes} passes, {reports} reports, {steps} steps");
     let (log, groups) = host.reopen_after_power_loss(log);
     assert_eq!(groups.len(), GROUPS as usize + tails.len());

@@ -1,4 +1,4 @@
-//! Freeing space early: it loses nothing, writes only what fits, and comes to an end.
+//! Tests that freeing journal space early loses no data, writes only what fits on the disk, and terminates.
 
 use crate::driver::Driver;
 use crate::support::*;
@@ -20,7 +20,7 @@ fn filled(entries: u64, commit: u64) -> (SimHost, Box<dyn LogDb>) {
     (host, log)
 }
 
-/// Polls for background work 200 times. Returns the reported pins.
+/// Polls for background work 200 times. Returns the groups that were reported as pinning a segment.
 fn poll(log: &mut dyn LogDb) -> Vec<GroupId> {
     let mut pinned = Vec::new();
     for _ in 0..200 {

@@ -409,7 +409,8 @@ fn newly_started_replicas_campaign_early_and_in_turn() {
     for first in 1..=3u64 {
         let mut c = Cluster::with(&[1, 2, 3], with_pre_vote);
         for n in 1..=3 {
-            // The positions are 0, 1 and 2: with this spread, `first` has turn 0.
+            // The replicas have the positions 0, 1 and 2 in the membership. This argument shifts their campaign order
+            // so that `first` campaigns first.
             c.core(n).start_early(4 - first);
         }
         let timeout = c.core(1).deadline().min(c.core(2).deadline()).min(c.core(3).deadline());

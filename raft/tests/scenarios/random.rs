@@ -23,7 +23,7 @@ impl Dice for Rng {
     }
 }
 
-/// The history against which the safety properties are checked.
+/// What the replicas have done so far in the run, against which Raft's safety properties are checked.
 #[derive(Default)]
 pub struct Invariants {
     /// The leader of each term.

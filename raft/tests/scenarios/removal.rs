@@ -52,7 +52,7 @@ fn removed_replica_is_notified_only_once_a_majority_knows() {
     c.end_round(1);
     let appends: Vec<Message> = c.net.drain(..).collect();
     appends.into_iter().for_each(|m| c.give(m));
-    // The followers acknowledge the change, but only replica 4 receives the leader's commit index.
+    // The followers acknowledge the membership change, but only replica 4 receives the leader's commit index.
     c.cut.extend([(1, 2), (1, 3), (2, 4), (3, 4), (4, 2), (4, 3)]);
     c.settle();
     assert_eq!((c.core(1).membership().voters.len(), c.core(2).membership().voters.len()), (3, 4));

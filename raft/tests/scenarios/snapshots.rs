@@ -46,8 +46,8 @@ fn a_member_that_needs_compacted_entries_gets_a_snapshot() {
     assert_eq!(c.node(3).payloads(), ["after"]);
 }
 
-/// With an earlier acknowledgement, a crash could leave the follower without the entries that the leader counts as
-/// replicated.
+/// If the follower acknowledged the snapshot before its record was durable, a crash could leave the follower without
+/// the entries that the leader counts as replicated.
 #[test]
 fn an_install_is_acknowledged_when_its_record_is_durable() {
     let mut c = behind();

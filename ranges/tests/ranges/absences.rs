@@ -1,4 +1,5 @@
-//! A replica that was away catches up from the log, as long as the log is smaller than its range.
+//! A replica whose host was down catches up from the log instead of a snapshot, as long as the log is smaller than the
+//! range's data.
 
 use crate::support::*;
 use longboat::{GroupId, HostId, Index, ReplicaId};

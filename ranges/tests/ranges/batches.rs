@@ -27,7 +27,7 @@ fn entries(hosts: &Hosts, key: &str) -> u64 {
 fn a_batch_costs_few_entries_and_keeps_the_order_of_its_results() {
     let hosts = start(4, |_| store());
     let first = create::<Kv>(&hosts, "kv", 3);
-    // This host has no replica, and learns of the splits only by refusals.
+    // This host has no replica, and learns of the splits only when a range refuses one of its requests.
     let outside = kv(&hosts[4]);
     assert_eq!(outside.get("a").wait().unwrap(), None);
     [1_000, 2_000, 2_001].into_iter().for_each(|number| first.split_at(key(number)).wait().unwrap());
@@ -200,7 +200,7 @@ fn replicas_stay_equal_if_their_builds_word_an_abort_differently() {
 fn overlapping_items_of_different_messages_keep_their_order() {
     let hosts = start(3, |_| store());
     let kv = create::<Kv>(&hosts, "kv", 3);
-    // A message has two of these commands.
+    // Two of these commands fit into one message.
     let value = |number: usize| vec![number as u8; 50_000];
     let swap = |number: usize| KvCommand::CompareAndSet {
         key: key(number % 5).into(),

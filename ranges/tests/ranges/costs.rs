@@ -28,7 +28,7 @@ fn a_watch_does_not_poll_its_idle_ranges() {
         watch.ack().wait().unwrap();
     }
 
-    // Whatever is polled and pending keeps the waker.
+    // Every pending future that `recv` polls keeps a clone of the waker, so the clones count those futures.
     let task = Arc::new(Unused);
     assert!(pin!(watch.recv()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&task)))).is_pending());
     assert!(Arc::strong_count(&task) <= 2, "{} wakers", Arc::strong_count(&task) - 1);
@@ -51,6 +51,7 @@ fn new_handles_share_the_routes_of_their_host() {
         false
     });
     (0..READS).for_each(|_| assert_eq!(kv(&hosts[2]).get("a").wait().unwrap(), Some("1".into())));
-    // Surveys have the key too, and a slow read looks its route up again.
+    // Some reads are allowed a route lookup: cluster surveys also contain the key, and a slow read looks up its route
+    // again.
     assert!(answers.load(SeqCst) < READS / 2, "{answers:?} answers");
 }

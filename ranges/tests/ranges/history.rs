@@ -15,7 +15,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// The length that any request which starts now must see.
+    /// The minimum length of the key's list that any request which starts now must see.
     pub(crate) fn length(&self, key: &str) -> usize {
         self.positions.get(key).and_then(|list| list.keys().next_back()).map_or(0, |last| last + 1)
     }

@@ -19,11 +19,12 @@ fn a_range_that_has_just_split_or_is_busy_does_not_merge() {
     const DELAY: Duration = Duration::from_millis(300);
     let hosts = start(1, |_| store().split_bytes(64 << 10).merge_delay(DELAY));
     let kv = create::<Kv>(&hosts, "kv", 1);
-    // A calm neighbour tries the boundary too. Without writes, only the split delays the merge.
+    // The idle neighbour of the busy range also tries to merge at the boundary. In the case without writes, only the
+    // recent split delays the merge.
     for (busy, writing) in [("a", 3 * DELAY), ("x", 3 * DELAY), ("x", Duration::ZERO)] {
         let begun = Instant::now();
         divide(&kv, "m");
-        // The longest time for which the range can have been calm.
+        // An upper bound on the longest time for which the range has gone without a write.
         let (mut last, mut calm) = (begun, Duration::ZERO);
         while begun.elapsed() < writing && starts(&kv).len() == 2 {
             let before = Instant::now();
@@ -210,7 +211,7 @@ fn below_the_disk_reserve_deletions_pass_and_free_their_space() {
 fn the_end_of_a_merge_is_logged() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let writer = Arc::new(log.reopen().unwrap());
-    // The hosts' threads take only a global subscriber.
+    // Only a global `tracing` subscriber receives the events of the hosts' threads.
     let subscriber = tracing_subscriber::fmt().with_env_filter("longboat_ranges::host::machine=info").with_ansi(false);
     subscriber.with_writer(writer).init();
     let hosts = start(1, |_| manual_store(NEVER).space::<Kv>("logged"));

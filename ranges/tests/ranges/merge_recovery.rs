@@ -117,7 +117,8 @@ fn a_recovery_that_loses_any_step_leaves_each_key_with_one_owner() {
     (1..2 * pairs).for_each(|boundary| divide(&first, &key(boundary)));
     verify(&hosts, &first);
 
-    // Pair n loses step n and the later steps of its group. The last pair loses only the write after the merge.
+    // In pair n of ranges, the group that applies merge step n loses that step and its later steps. The last pair loses
+    // only the write after the merge.
     let (merges, via) = (Vec::from_iter((0..pairs).map(|pair| plan(&first, &key(2 * pair + 1)))), kv(&hosts[2]));
     let loses_source = |pair: usize| matches!(STEPS.get(pair), Some(Freeze | Retire));
     for (pair, merge) in merges.iter().enumerate() {
@@ -139,7 +140,7 @@ fn a_recovery_that_loses_any_step_leaves_each_key_with_one_owner() {
         false => (key(number).into_bytes(), noise(number as u64, 1)),
     });
     assert_eq!(collect(survivor.scan(..)), Vec::from_iter(expected));
-    // The source revives if its target has lost Commit.
+    // The merge's source range serves again if the target range has lost the `Commit` step.
     let kept =
         merges.iter().zip(0..).flat_map(|(it, pair)| [Some(it.target), matches!(pair, 0 | 2).then_some(it.source)]);
     assert_eq!(at_rest(&hosts[1], Retired), Vec::from_iter(kept.flatten()));

@@ -211,7 +211,7 @@ fn a_recovery_names_no_owner_for_the_keys_of_a_gone_range() {
     assert!(reasons.all(|reason| !reason.contains("owns its keys again")), "{report:?}");
 }
 
-/// In that log, it could meet the deletion of the group.
+/// If the write entered the retired range's log, it could race with the deletion of that range's group.
 #[test]
 fn a_write_through_an_old_route_stays_out_of_the_log_of_a_retired_range_on_another_host() {
     let hosts = with_sources_apart(&["m"]);

@@ -1,5 +1,5 @@
-//! What remains of merged ranges: only their IDs. The IDs must serve every purpose of the former records and
-//! tombstones.
+//! Tests that only the IDs of merged ranges remain. The IDs must serve every purpose of the records and tombstones that
+//! they replace.
 
 use crate::merge_recovery::{lose_hosts_2_and_3, merge_and_forget};
 use crate::merge_remedies::await_catalog_voters;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use testkit::{Hosts, TIMEOUT, restore_with_deleted, temp_dir, until, wait_for};
 
 const SOON: Duration = Duration::from_millis(10);
-/// Many times the records that a host drops at once.
+/// Many times the number of merge records that a host drops at once.
 const MERGES_MAX: usize = 1_000;
 
 fn has_only_id(host: &NodeHost, group: GroupId) -> bool {

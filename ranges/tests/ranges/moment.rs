@@ -111,7 +111,8 @@ fn the_moment_is_exported_from_other_replicas_if_a_host_restarts() {
     let pins = hosts.iter().map(|host| metric(host, "backup_pins").unwrap());
     let pins = Vec::from_iter(pins);
     assert!(pins.iter().sum::<f64>() >= 6.0 && metric(&hosts[2], "backup_kept_bytes").is_some(), "{pins:?}");
-    // A host that has answered too late has no pins, and the restarted host may then have had the only pins.
+    // A host that answered the backup too late has pinned no state for it. The host that restarts next may then have
+    // had the only pinned state of a range.
     let has_spares = pins[..3] == [6.0; 3];
     hosts.restart(2);
     drop(resume);

@@ -77,7 +77,8 @@ fn reads_that_accept_old_answers_do_not_wait_behind_stricter_reads() {
     kv(&hosts[1]).with_staleness(SECOND / 2).get("x").wait().unwrap();
     [2, 3].into_iter().for_each(|id| hosts.abort(id));
     sleep(2 * SECOND);
-    // The newest call, which probes, is always strict.
+    // The newest waiting call is the one that probes the range, so make sure that it always has the strict staleness
+    // bound.
     let results = load(500, 4, |_| {
         let call = lenient.get("x");
         drop(strict.get("x"));

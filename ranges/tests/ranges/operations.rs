@@ -102,7 +102,8 @@ fn a_recovery_after_a_restore_does_not_take_a_merged_range_for_gone() {
     let restored = kv(&hosts[survivor]);
     assert_eq!(collect(restored.scan(..)), rows);
     verify(&hosts, &restored);
-    // With a gap, the keys no longer prove that nothing else is missing.
+    // Delete a range to leave a gap in the key space. The remaining ranges then no longer cover all keys, which would
+    // prove that no other range is missing.
     let last = range_of(&restored, &key(20)).group;
     until("the deletion", || hosts[survivor].cluster().delete_group(last, TIMEOUT).wait().ok());
     // The other two hosts can commit the deletion without the survivor.

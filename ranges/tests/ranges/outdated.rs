@@ -236,7 +236,7 @@ fn a_restored_range_does_not_outrank_a_later_one_that_is_recovered() {
     let own = create::<Kv>(&hosts, "kv", 3);
     own.split_at("b").wait().unwrap();
     let (catalog, lost) = (await_catalog_voters(&hosts), range_of(&own, "c").group);
-    // A check and a merge raise its tenure.
+    // The check after a restore and a merge both raise the range's tenure.
     back_up_whole(&hosts, older.path());
     lose(&hosts, &[lost]);
     let _ = restore(&hosts, &older, None).unwrap();

@@ -193,7 +193,7 @@ fn a_group_that_an_old_build_starts_by_hand_gets_no_new_command() {
     until("the finalization", || cluster.finalize_factories(TIMEOUT).wait().ok());
     assert_eq!(client.propose(GroupId(1), &2, TIMEOUT).wait().unwrap(), 3);
 
-    // A repeat notices a rollback to the build without the factory.
+    // A repeated finalization notices that the host has been rolled back to the build without the factory.
     hosts.restart(1);
     let refusal = || cluster.finalize_factories(TIMEOUT).wait().unwrap_err().to_string();
     wait_for("the refusal", || refusal().contains("host 1 has a replica of group 1"));

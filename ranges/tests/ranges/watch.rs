@@ -230,7 +230,7 @@ fn a_watch_that_lags_too_far_has_a_gap_which_keeps_its_range_from_merging() {
     let first_item = || kv.watch("w", ..).wait()?.next_timeout(TIMEOUT).unwrap();
     assert_eq!(first_item().unwrap_err().kind, ErrorKind::Gap);
 
-    // The left range's cursor would hide the gap.
+    // The ranges must not merge, because the left range's cursor would then hide the gap in the watch.
     wait_for("the obstacle", || kv.with_timeout(BRIEF).merge_at("m").wait().unwrap_err().detail.contains("the watch"));
     assert_eq!(first_item().unwrap_err().kind, ErrorKind::Gap);
     kv.unwatch("w", ..).wait().unwrap();

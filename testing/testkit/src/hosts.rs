@@ -174,7 +174,8 @@ impl Hosts {
     }
 
     /// Opens an empty host, and calls `begin` before the host hears of its cluster. The groups that `begin` starts
-    /// there have no seat, like those of release 0.1.4. This ends any partition.
+    /// there have no seat in the catalog, like the groups of release 0.1.4. This method also heals any network
+    /// partition.
     #[track_caller]
     pub fn open_without_seats(&mut self, id: u64, begin: impl FnOnce(&Self)) {
         self.open_without_seats_with(id, |_| {}, begin);

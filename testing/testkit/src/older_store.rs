@@ -8,7 +8,7 @@ use std::sync::Arc;
 /// Creates a store that appears to have been created by a build of a lower feature level.
 pub fn older_store(config: &NodeHostConfig) {
     let (disk, host): (SharedDisk, _) = (Arc::new(RealDisk), config.host_id);
-    // A seeded store ID has no tag of a feature level.
+    // A store ID that is derived from a seed does not encode a feature level.
     let log = SharedLogConfig {
         seed: Some(host.0),
         segment_bytes: config.journal_segment_bytes,

@@ -62,7 +62,8 @@ impl Hosts {
         let cluster = with_a_catalog(&self[onto[0]]);
         let _ = until("the rollback", || match cluster.restore(&source, options.clone()).wait() {
             Err(OnlineRestoreError::RelativeUnavailable { .. }) => None,
-            // A host that gets no CPU for a second misses its pings. The refusal has changed nothing.
+            // A host that gets no CPU for a second misses its pings, and counts as unreachable. The refused rollback
+            // has changed nothing, so retry it.
             Err(OnlineRestoreError::Cluster(longboat::ClusterError::HostsUnreachable { .. })) => None,
             outcome => Some(outcome.unwrap()),
         });

@@ -100,7 +100,7 @@ impl Client {
         Ok(Self { kv: Ranges::connect(&connection, SPACE)?.with_timeout(TIMEOUT), connection })
     }
 
-    /// Writes, which registers a session, and reads.
+    /// Writes a key, which registers a client session, and then makes a read.
     pub(super) fn exercise(&self) -> Result<(), BoxError> {
         let key = random_key();
         self.kv.put(key.clone(), [7; VALUE_BYTES]).wait()?;
@@ -186,7 +186,8 @@ impl Hosts {
         self.processes.iter().map(|process| memory_of(process.0.id()).resident_kb >> 10).max().unwrap_or(0)
     }
 
-    /// Fails with the findings of the cluster's health, unless they end soon. A busy machine causes some briefly.
+    /// Fails with the findings of the cluster's health check, unless they clear soon. A busy machine causes short-lived
+    /// findings.
     pub(super) fn check_health(&self) -> Result<(), String> {
         let check = || {
             let admin = AdminClient::at_endpoint(self.endpoint().to_string(), None)?;

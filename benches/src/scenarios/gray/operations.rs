@@ -73,7 +73,8 @@ impl Run {
         }))
     }
 
-    /// Host 3 misses the splits, and the parents' logs no longer hold them. The clients are on host 4.
+    /// Host 3 is down during the splits, and the split entries are compacted out of the parents' logs. The clients are
+    /// on host 4.
     pub(super) fn missed_splits(&mut self) -> Result<Outcome, BoxError> {
         self.create_groups(&[1, 2, 3])?;
         let (client, all) = (self.client_on(4)?, self.groups * (SPLITS_PER_GROUP + 1));

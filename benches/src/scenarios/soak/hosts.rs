@@ -157,7 +157,7 @@ impl Hosts {
         self.spawn(id, self.close(id, "drain\n")?)
     }
 
-    /// Returns once the new host has its share.
+    /// Adds a host, and returns once the new host has received its share of the replicas.
     pub(super) fn add(&self, id: u64) -> Result<(), BoxError> {
         self.spawn(id, free_addresses(1)?[0])?;
         let cluster = self.client.cluster();

@@ -24,7 +24,8 @@ impl Meter {
         Ok(Self { latencies: Mutex::new(Histogram::new(2)?), failures: AtomicU64::new(0) })
     }
 
-    /// Measures a request. A request that fails is counted and repeated, so that the data stays known.
+    /// Measures a request. A request that fails is counted and repeated, so that the client still knows which data is
+    /// stored.
     pub(super) fn request<T, E: Display>(&self, mut send: impl FnMut() -> Result<T, E>) -> Outcome<T> {
         let start = Instant::now();
         for _ in 0..ATTEMPTS_MAX {

@@ -20,9 +20,10 @@ const TRANSFER_CLIENTS: usize = 4;
 const EXPIRY_CLIENTS: usize = 4;
 /// The pause of each client between two transactions.
 const PAUSE: Duration = Duration::from_millis(20);
-/// The pause between two deaths among the expiring keys.
+/// The pause between two simulated deaths of clients that write the expiring keys.
 const DEATH_PAUSE: Duration = Duration::from_millis(200);
-/// The pause between two deaths in a branch. Such a death blocks its branch for up to two seconds.
+/// The pause between two simulated deaths of clients that transact in a branch. Such a death blocks the branch for up
+/// to two seconds.
 const BRANCH_DEATH_PAUSE: Duration = Duration::from_secs(5);
 /// The prefixes of the expiring keys. Each prefix has its own range.
 const EXPIRING: [&str; 2] = ["e", "f"];

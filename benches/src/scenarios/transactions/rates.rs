@@ -121,7 +121,7 @@ pub(super) fn front_end(cluster: &Cluster, options: &Options) -> Result<Figures,
     Ok(vec![("transfers_per_s".into(), sample.per_s), ("transfers_p999_ms".into(), p999_ms)])
 }
 
-/// Each put writes the opening balance, so the total holds.
+/// Each put writes the opening balance, so the total of all balances does not change.
 pub(super) fn single_keys(cluster: &Cluster, options: &Options) -> Result<Figures, BoxError> {
     let clients = options.clients.unwrap_or(CLIENTS);
     let dbs = cluster.patient_dbs();

@@ -1,8 +1,8 @@
 //! Checks that the history of each key is the history of a single list, to which each write appends a number of its
 //! own.
 //!
-//! What a restore or a recovery may take from a key is known only afterwards. So requests are recorded, and checked
-//! when the key's history ends. Times are in nanoseconds.
+//! Which writes of a key a restore or a recovery may undo is known only afterwards. So the checker records requests,
+//! and checks them only when the key's history ends. Times are in nanoseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,9 @@
-//! Decides what deletions, recoveries, restores and rollbacks may take from each key. All other keys keep their
-//! histories.
+//! Decides which writes of each key a deletion, recovery, restore or rollback may undo. All other keys must keep all
+//! their writes.
 //!
 //! - A key may lose writes only if its range was deleted or rolled back, had no survivor, or was not reported as
 //!   `Whole`.
-//! - It keeps those that began after that deletion, or after the loss of the hosts.
+//! - A key keeps the writes that began after that deletion, or after the loss of the hosts.
 //! - If its range in the backup is then restored, it continues from the backup. A retired range may bring back later
 //!   writes.
 

@@ -64,7 +64,8 @@ impl Owners {
         }
     }
 
-    /// Returns what has happened, if this is news.
+    /// Records the replica's descriptor. Returns the event that it shows, unless an equally new descriptor of the range
+    /// is already known.
     fn note(&mut self, replica: &GroupShared) -> Option<Event> {
         let (epoch, descriptor) = (replica.epoch(), replica.descriptor()?);
         let RangeDescriptor { start, end, generation, state, .. } = &*descriptor;
@@ -80,7 +81,8 @@ impl Owners {
         })
     }
 
-    /// A child starts before its parent publishes the split, and is itself proof of the split.
+    /// A child starts before its parent publishes a descriptor that shows the split, so the child's existence is taken
+    /// as proof of the split.
     fn note_child(&mut self, child: &GroupShared, start: &[u8], generation: u64) -> Option<Event> {
         let parent = self.ranges.get_mut(&child.lineage().parent()?.parent)?;
         (parent.generation < generation && parent.span.contains(start)).then(|| {

@@ -1,7 +1,8 @@
 //! Streams reads at a follower while it installs a snapshot, again and again.
 //!
-//! A read can be stale only if it needs no entry after the snapshot, so no other client writes meanwhile. The read must
-//! also reach the replica within microseconds of the snapshot, so reads do not wait for each other.
+//! A read can be stale only if it does not have to wait for a log entry after the snapshot, so no other client writes
+//! during the install. The read must also reach the replica within microseconds of the snapshot, so each read is sent
+//! without waiting for earlier replies.
 
 use crate::hosts::{self, FIRST_MEMBERS, HOSTS, Hosts, Settings};
 use crate::network::Endpoint;
@@ -65,7 +66,8 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// Adds to the key's history. Returns whether the follower installed a snapshot while a read waited there.
+    /// Runs the round, and appends its operations to the key's `history`. Returns whether the follower installed a
+    /// snapshot while a read waited there.
     fn run(&self, history: &mut Vec<Operation>) -> Result<bool> {
         let Self { hosts, epoch, key, group, .. } = *self;
         let [leader, follower] = [self.leader, self.follower].map(|host| hosts.addresses()[host]);

@@ -81,7 +81,7 @@ pub(crate) fn after_loss(history: &[Operation], at: u64) -> std::result::Result<
     let earlier: BTreeSet<_> = before.iter().filter(|write| write.write).map(|write| write.value).collect();
     before.extend(after.iter().filter(|write| write.write).map(|write| Operation { end: OPEN, ..*write }));
     history::check(&before)?;
-    // Any other earlier value then counts as never written.
+    // Only the earlier value that survived the recovery is kept. Any other earlier value counts as never written.
     let kept = after.iter().map(|read| read.value).find(|value| earlier.contains(value)).or(earlier.last().copied());
     after.extend(kept.filter(|value| *value != ABSENT).map(|value| Operation { start: 1, end: 1, value, write: true }));
     Ok(after)

@@ -11,7 +11,7 @@ pub(super) const VALUE_BYTES: usize = 1 << 10;
 /// Queue values are larger than other fillers, so that the queue leaves ranges behind after few requests.
 pub(super) const QUEUE_VALUE_BYTES: usize = 4 << 10;
 
-/// What the replies say of a key.
+/// Whether a key must exist, according to the replies to its requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Written,

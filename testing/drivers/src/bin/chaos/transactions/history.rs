@@ -4,7 +4,8 @@ use super::request::{Reply, Request, Results, Step};
 use serde::Serialize;
 use std::ops::Range;
 
-/// A history is full at this many entries, or this many unknown outcomes. Each of those can double the checker's work.
+/// A history is full at this many entries, or this many unknown outcomes. Each unknown outcome can double the checker's
+/// work.
 const ENTRIES_MAX: usize = 2_000;
 const UNKNOWN_MAX: usize = 4;
 

@@ -16,7 +16,8 @@ const LANES: usize = 3;
 const CLIENTS_PER_LANE: usize = 4;
 /// A key set has a boundary in each half. These are the first and the last key at which it may be.
 const CUTS: [(u8, u8); 2] = [(1, KEYS / 2 - 1), (KEYS / 2, KEYS - 1)];
-/// The commits without which a run proves nothing, and may have no place for the planted anomalies.
+/// The minimum number of commits. A run with fewer proves nothing, and its histories may offer no place to plant
+/// anomalies.
 const COMMITS_MIN: usize = 300;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

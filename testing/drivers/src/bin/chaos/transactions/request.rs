@@ -37,7 +37,7 @@ pub(super) struct Row {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Reply {
     pub(super) committed: Option<Results>,
-    /// Of the other attempts, the attempt that has come furthest.
+    /// The results of the aborted attempt that completed the most steps.
     pub(super) aborted: Results,
     pub(super) is_unknown: bool,
 }
