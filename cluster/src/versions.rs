@@ -216,8 +216,8 @@ impl Versions {
 
 impl Cluster {
     /// Finalizes the version of each factory, so that the commands of that version are accepted. **Afterwards no host
-    /// opens with a lower version.** Resolves to the versions above 1, by the names of their factories. Repeating the
-    /// call is harmless.
+    /// opens with a lower version.** Resolves to each factory's finalized version by its name, omitting factories at
+    /// version 1. Repeating the call is harmless.
     ///
     /// Every known host must answer. All hosts that have a factory, or a replica of one of its groups, must have the
     /// same version of that factory.
@@ -250,7 +250,7 @@ impl Cluster {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Finalized {
-    /// The versions above 1, by the names of their factories.
+    /// The finalized version of each factory, by the factory's name. Factories at version 1 are omitted.
     pub versions: BTreeMap<String, u32>,
     /// Why a host could not be asked. That host may have other factories.
     pub unasked: Option<ClusterError>,

@@ -57,9 +57,11 @@ impl Default for SimDiskConfig {
 pub enum SimOp {
     /// Reading from a file.
     Read,
-    /// Writing to a file, blocking or submitted. A failed write leaves the file unchanged.
+    /// Writing to a file, with a blocking call or asynchronously with `submit_write_sync`. A failed write leaves the
+    /// file unchanged.
     Write,
-    /// Syncing a file, blocking or submitted. A failed sync marks the dirty sectors clean without writing them.
+    /// Syncing a file, with a blocking call or asynchronously with `submit_write_sync`. A failed sync marks the dirty
+    /// sectors clean without writing them.
     Sync,
     /// Creating, allocating, renaming or removing files and directories, or syncing a directory.
     Metadata,

@@ -67,12 +67,12 @@ pub struct BackupOptions {
     /// [stale](super::BackupGroup::stale). Use this to save what is left of a group without a quorum.
     /// Implies [`allow_inconsistent`](Self::allow_inconsistent). Default: `false`.
     pub allow_stale: bool,
-    /// Whether each group is exported as of a time of its own, instead of all as of one moment. No write pauses then,
-    /// and a group that cannot be exported is [skipped](BackupManifest::skipped). **Data that moves between groups
-    /// during such a backup may be missing from it.** Default: `false`.
+    /// Whether the groups may be exported at different times, instead of all as of the same moment. No write pauses
+    /// then, and a group that cannot be exported is [skipped](BackupManifest::skipped). **Data that moves between
+    /// groups during such a backup may be missing from it.** Default: `false`.
     pub allow_inconsistent: bool,
-    /// How long writes may pause for one try at the moment, up to a minute. A backup makes up to five tries. A pause
-    /// usually takes a small part of this time. Default: 5 seconds.
+    /// How long writes may pause, up to a minute, while the backup tries to capture all groups at the same moment. A
+    /// backup makes up to five such tries. A pause usually takes a small part of this time. Default: 5 seconds.
     pub pause_max: Duration,
 }
 
@@ -96,8 +96,8 @@ impl Default for BackupOptions {
 pub struct BackupReport {
     /// The manifest that was written.
     pub manifest: BackupManifest,
-    /// Whether the backup is one moment. Until an upgrade from release 0.1.4 is finalized, the manifest stays readable
-    /// by that release, and so does not [say so](BackupManifest::consistent).
+    /// Whether all groups were captured at the same moment. Until an upgrade from release 0.1.4 is finalized, the
+    /// manifest stays readable by that release, and so does not [say so](BackupManifest::consistent).
     pub consistent: bool,
     /// The number of exports that were kept from earlier attempts, because their groups have not changed since.
     pub groups_reused: usize,

@@ -11,8 +11,8 @@ use std::time::Duration;
 /// The most groups or hosts that a message names.
 const LISTED_MAX: usize = 100;
 
-/// An error of a whole backup, verification or restore. A backup that need not be one moment
-/// [skips](super::BackupManifest::skipped) a group that it cannot export.
+/// An error of a whole backup, verification or restore. A backup with `allow_inconsistent` does not fail for a single
+/// group, but [skips](super::BackupManifest::skipped) a group that it cannot export.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
@@ -39,7 +39,7 @@ pub enum BackupError {
         /// A description of the difference.
         reason: String,
     },
-    /// The backup cannot be one moment across its groups. Repeat the call once the cause is gone, or set
+    /// The backup cannot capture all its groups at the same moment. Repeat the call once the cause is gone, or set
     /// [`allow_inconsistent`](super::BackupOptions::allow_inconsistent).
     #[error(
         "the backup cannot be one moment: {0}; or accept a backup that is not one moment, with --allow-inconsistent \
@@ -89,7 +89,8 @@ pub enum BackupError {
     /// A group that was selected for the restore is not in the backup.
     #[error("group {0} is not in the backup")]
     NoSuchGroup(GroupId),
-    /// The catalog is missing or unavailable, or an operation holds its lock or took it during the backup.
+    /// The catalog is missing or unavailable, or another operation holds the catalog's lock or took it during the
+    /// backup.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     /// The backup to resume or to restore belongs to another cluster.
@@ -110,14 +111,15 @@ pub enum BackupError {
     Cancelled,
 }
 
-/// Why a backup cannot be one moment.
+/// Why a backup cannot capture all its groups at the same moment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MomentObstacle {
-    /// These hosts run a release that cannot pause writes. No write has waited.
+    /// These hosts run a release that cannot pause writes. The backup failed before it paused any write.
     #[error("these hosts run release 0.1.4: {}; upgrade them", list(.0.iter()))]
     OlderBuild(Vec<HostId>),
-    /// These hosts do not answer, and could have a group that no other host knows. No write has waited.
+    /// These hosts do not answer, and could have a group that no other host knows. The backup failed before it paused
+    /// any write.
     #[error("these hosts do not answer, and may have unknown groups: {}; start or retire them", list(.0.iter()))]
     Unreachable(Vec<HostId>),
     /// No replica of these groups has passed a read barrier, as when a group has no quorum.
@@ -126,7 +128,7 @@ pub enum MomentObstacle {
         list(.0.iter().map(|skipped| skipped.group)), first(.0)
     )]
     Unavailable(Vec<SkippedGroup>),
-    /// These groups were still changing at the end of the last pause.
+    /// These groups were still changing when the backup's last pause of writes ended.
     #[error(
         "these groups were still changing after writes had paused for {pause_max:?}: {}; check that this host reaches \
          all others, or raise --pause-max",
@@ -135,10 +137,11 @@ pub enum MomentObstacle {
     Changing {
         /// The groups.
         groups: Vec<GroupId>,
-        /// The limit of the pause.
+        /// The longest time for which writes were allowed to pause.
         pause_max: Duration,
     },
-    /// These groups kept changing during a pause, in which these hosts took no part. The pause is not repeated.
+    /// These groups kept changing while the backup paused writes, and these hosts did not pause theirs. The backup does
+    /// not try another pause.
     #[error(
         "these hosts do not answer this host, so their writes did not pause: {}; these groups kept changing: {}; \
          reconnect or stop those hosts, or take the backup at a host that reaches them",
@@ -150,13 +153,13 @@ pub enum MomentObstacle {
         /// The groups.
         groups: Vec<GroupId>,
     },
-    /// These groups were created or deleted during the last pause.
+    /// These groups were created or deleted during the backup's last pause of writes.
     #[error("these groups were being created or deleted: {}; repeat the backup", list(.0.iter()))]
     Unlisted(Vec<GroupId>),
-    /// The catalog did not list its groups during the last pause, for this reason.
+    /// The catalog did not list its groups during the backup's last pause of writes, for this reason.
     #[error("the catalog did not list its groups ({0}); repeat the backup")]
     Catalog(String),
-    /// No replica could export these groups, although the backup has taken a new moment.
+    /// No replica could export these groups, even after the backup paused writes again to capture a later state.
     #[error(
         "these groups could not be exported: {}{}; fix that and repeat the backup",
         list(.0.iter().map(|skipped| skipped.group)), first(.0)

@@ -18,9 +18,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 impl Cluster {
     /// Backs up every group of the cluster, and its catalog, to `dir` on this host.
     ///
-    /// The backup is one moment across all groups, and that moment follows the call. Writes pause briefly while the
-    /// replicas pin their state. Writes, splits and moves then continue while the pins are exported and verified. The
-    /// call fails with [`BackupError::NotOneMoment`] if a group is unavailable, unless
+    /// The backup captures all groups at the same moment, some time after the call begins. Writes pause briefly while
+    /// each replica preserves its current state. Writes, splits and moves then continue while the preserved states are
+    /// exported and verified. The call fails with [`BackupError::NotOneMoment`] if a group is unavailable, unless
     /// [`BackupOptions::allow_inconsistent`] is set. Check [`is_complete`](super::BackupManifest::is_complete) in
     /// either case. To back up only some groups, set [`BackupOptions::groups`]. The groups need no factory.
     ///
@@ -71,8 +71,9 @@ impl PendingBackup {
     /// Blocks until the backup ends. Never call this inside a state machine or a factory.
     ///
     /// # Errors
-    /// Fails if the directory cannot be used, the catalog is missing or unavailable, an operation holds its lock, the
-    /// backup cannot be one moment, the host stops, or the backup is cancelled. Repeat the call to resume.
+    /// Fails if the directory cannot be used, or if the groups cannot all be captured at the same moment. Fails if the
+    /// catalog is missing, unavailable or locked by another operation. Also fails if the host stops or the backup is
+    /// cancelled. Repeat the call to resume.
     pub fn wait(self) -> Result<BackupReport, BackupError> {
         block_on(self)
     }

@@ -31,8 +31,8 @@ pub struct BackupManifest {
     pub started_unix_s: u64,
     /// When the last attempt finished, or `None` if none has. An unfinished backup cannot be restored.
     pub finished_unix_s: Option<u64>,
-    /// Whether the exports are one moment: the backup holds what a power failure of all hosts could have left at one
-    /// time. A manifest says so only from [feature level](crate::backup::BackupReport::consistent) 5 on.
+    /// Whether all exports show the same moment: the backup holds what a power failure of all hosts could have left at
+    /// one time. A manifest says so only from [feature level](crate::backup::BackupReport::consistent) 5 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub consistent: bool,
     /// The groups in the backup, sorted by ID.
@@ -42,11 +42,12 @@ pub struct BackupManifest {
     /// The hosts that did not list their groups, if they could have a group that no other host knows. Sorted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<HostId>,
-    /// In a cluster backup, descriptions of the keys that no export holds, that two exports hold, or that were exported
-    /// in the middle of a merge. A host's backup lists only the overlaps that the groups' lineages show.
+    /// Descriptions of the keys that are in no export, are in two exports, or were exported in the middle of a merge.
+    /// The backup of a single host lists only the keys in two exports, as far as the groups' lineages reveal them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ownership_faults: Vec<String>,
-    /// Whether snapshots name the child of every split after the backup began. False below feature level 2.
+    /// Whether every split made since the backup began is recorded in the parent group's snapshots. False below feature
+    /// level 2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[doc(hidden)]
     pub lineage: bool,
@@ -63,7 +64,7 @@ pub struct ClusterManifest {
     /// The cluster's ID.
     #[serde(with = "cluster")]
     pub id: u128,
-    /// The catalog's generation.
+    /// The catalog's generation: a number that rises whenever the catalog is rebuilt or restored.
     pub generation: u64,
     /// The catalog's group.
     pub catalog: GroupId,
@@ -84,7 +85,8 @@ pub struct ClusterManifest {
     pub repair_after_ms: Option<u64>,
     /// Whether the policy balances replicas.
     pub balance: bool,
-    /// The finalized versions above 1, by the names of their factories. Recorded from feature level 4 on.
+    /// The finalized version of each factory, by the factory's name. Factories at version 1 are omitted. Recorded from
+    /// feature level 4 on.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub versions: BTreeMap<String, u32>,
     /// One entry for each of the backup's groups, in the same order.
@@ -124,9 +126,9 @@ pub struct ClusterGroup {
     pub parent: Option<GroupId>,
     /// The hosts of the group's members in the export.
     pub hosts: Vec<HostId>,
-    /// The number of voters that the group is to regain, if the export has fewer, as after a recovery. If the export
-    /// has a member that awaits its promotion, this number is at least the export's number of voters, and a restore
-    /// drops that member.
+    /// The number of voters that the group should have, if it had fewer when it was exported, as after a recovery. The
+    /// field is also set if a new member was still catching up to become a voter. A restore drops that member, and the
+    /// number is then at least the export's number of voters.
     #[serde(skip)]
     pub regrows_to: Option<usize>,
 }
@@ -194,7 +196,8 @@ pub enum SkipCause {
     Failed,
     /// The export could not be written or read back.
     ExportFailed,
-    /// The group was [not selected](SkippedGroup::is_unselected) or, in the backup of a host, had no member there.
+    /// The group was [not selected](SkippedGroup::is_unselected). In the backup of a single host, this can also mean
+    /// that the group had no member on that host.
     Elsewhere,
     /// The group was found on no host.
     Missing,
@@ -223,7 +226,7 @@ impl SkippedGroup {
         self.reason == Self::UNSELECTED
     }
 
-    /// Whether this group was skipped because different groups had its keys.
+    /// Whether this group was skipped because a restore or a recovery may have returned its keys to an ancestor.
     #[doc(hidden)]
     pub fn is_displaced(&self) -> bool {
         self.reason == Self::DISPLACED
@@ -259,8 +262,8 @@ impl BackupManifest {
             && self.unreachable.is_empty()
     }
 
-    /// The groups that the exports account for. If such a group was split off a parent, no export still contains the
-    /// keys that the split gave to it.
+    /// The groups that the manifest lists, exported or skipped, except those skipped as `Added`. If such a group was
+    /// split off a parent, no export still contains the keys that the split gave to it.
     #[doc(hidden)]
     pub fn known_groups(&self) -> BTreeSet<GroupId> {
         let skipped = self.skipped.iter().filter(|skipped| skipped.cause != SkipCause::Added);

@@ -29,8 +29,8 @@ pub struct BackupProgress {
     pub groups_total: usize,
     /// The size of the finished groups' snapshot files.
     pub bytes_done: u64,
-    /// How long a backup has waited for a call on its directory, once that exceeds two seconds, or ten for a bucket.
-    /// Otherwise zero.
+    /// How long the backup has been waiting for one I/O operation on its directory or bucket. Zero until the wait
+    /// exceeds two seconds, or ten seconds for a bucket.
     #[serde(default)]
     pub stalled_ms: u64,
 }

@@ -21,7 +21,7 @@ const REPAIR_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration
 /// it.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// One generation of the catalog, as seen from one host. Reads are linearizable.
+/// One host's handle to the catalog. A rebuilt or restored catalog needs a new handle. Reads are linearizable.
 ///
 /// A call fails with [`ClusterError::CatalogUnavailable`] if the catalog has no quorum, and has then changed nothing.
 /// After [`ClusterError::Timeout`] the change may have been made.

@@ -68,7 +68,8 @@ impl Catalog {
 }
 
 impl CatalogLock {
-    /// Succeeds if the lock has been held without a gap. Resolves to [`ClusterError::LockLost`] if it has not.
+    /// Succeeds if the lock has been held without interruption since it was granted. Resolves to
+    /// [`ClusterError::LockLost`] if it has not.
     pub fn check(&self, timeout: Duration) -> PendingCluster<()> {
         let (catalog, token) = (self.catalog.clone(), *self.token);
         self.catalog.node.run(async move { catalog.renew(token, timeout).await })

@@ -17,7 +17,8 @@ pub enum GroupState {
     Creating,
     /// The group is the child of a split that is under way.
     Splitting,
-    /// A split into this ID ended without a known outcome, and no child was found. Only that split may use the ID.
+    /// A split that was to create a child with this ID ended with an unknown outcome, and no child was found. Only that
+    /// split may use the ID.
     Reserved,
     /// The group exists.
     Live,
@@ -44,7 +45,7 @@ pub struct GroupRecord {
     /// The hosts of the group's members. The group's own log decides the membership, and this copy follows within
     /// seconds.
     pub hosts: Vec<HostId>,
-    /// The change ID of the membership that `hosts` shows.
+    /// The version (change ID) of the membership that `hosts` shows.
     pub change_id: Index,
     /// The group's number of voters. While a new epoch has fewer voters than the previous epoch, this field keeps the
     /// previous number.
@@ -151,7 +152,7 @@ pub enum HostState {
 #[non_exhaustive]
 pub struct HostRecord {
     /// The store ID that the host last reported, or zero if it has never reported one. The ID is a placeholder while
-    /// the host has yet to report a group that was started by hand.
+    /// the host has a group that was started without a factory and is not yet reported to the catalog.
     pub store: StoreId,
     /// The host's zone.
     pub zone: Option<String>,
@@ -159,7 +160,7 @@ pub struct HostRecord {
     pub state: HostState,
 }
 
-/// What the cluster does by itself.
+/// The settings for the cluster's automatic repairs and balancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Policy {
@@ -212,7 +213,7 @@ impl PolicyChange {
     }
 }
 
-/// The two sides of the catalog's lock. Holders of one kind share it, and exclude the other kind.
+/// The purpose for which the catalog's lock is held. Holders of the same kind share the lock, and exclude other kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

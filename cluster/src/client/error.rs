@@ -45,14 +45,16 @@ impl fmt::Debug for Resumable {
 pub enum ClientErrorKind {
     /// The group was deleted, or every known host has answered that it has no replica of it.
     ///
-    /// Unless the group's deletion is recorded, the request times out instead in these cases: a host is down, a replica
-    /// is stopped, or the client's host is not a seed and has reached no seed. If the cluster has a catalog, the
-    /// catalog must confirm a deletion. The request also times out before the cluster is founded, and while the catalog
-    /// shows that the group awaits its restore.
+    /// If the group might still exist and no deletion is recorded, the request times out instead. The group might exist
+    /// while a host is down or a replica is stopped. It might also exist while the client's host has reached none of
+    /// its seeds (the hosts that it first contacts to join), unless it is a seed itself. If the cluster has a catalog,
+    /// a deletion counts as recorded only once the catalog confirms it. The request also times out before the cluster
+    /// is founded, and while the catalog shows that the group awaits its restore.
     UnknownGroup,
     /// The group runs another type of state machine than the client's.
     WrongMachine,
-    /// The deadline passed, and the last host that was asked has a replica but does not serve its type to clients.
+    /// The deadline passed, and the last host that was asked has a replica, but does not accept client requests for
+    /// that type of state machine.
     NotServed,
     /// The deadline passed.
     Timeout,
@@ -60,11 +62,12 @@ pub enum ClientErrorKind {
     Interrupted,
     /// The request or its result exceeds a size limit.
     TooLarge,
-    /// The session was evicted while the outcome of an attempt was unknown.
+    /// The group evicted the command's client session while the outcome of an attempt was unknown.
     SessionExpired,
     /// A command, query or result could not be decoded.
     Codec,
-    /// The request failed for a reason that a retry would not change, such as an error of the lookup.
+    /// The request failed for a reason that a retry would not change, such as an error from the state machine's
+    /// `lookup`.
     Failed,
     /// The client's host or connection is closed.
     Closed,

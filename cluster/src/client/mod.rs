@@ -71,8 +71,8 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// A request goes to the local replica if that replica can serve it, and otherwise to the leader's host, in one round
 /// trip once the route is cached.
 ///
-/// Stop the old replicas of a group before you import it. They serve clients until a host of the new epoch reaches
-/// them.
+/// Stop the old replicas of a group before you import it. Otherwise they keep serving clients until a host that runs
+/// the imported group contacts them.
 ///
 /// # Slow requests
 ///
@@ -103,10 +103,10 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 /// # Outages and overload
 ///
 /// Calls that a group cannot serve now wait in a queue, with reads apart from writes. Only a few of them retry. Once
-/// the group answers, new calls go first, and the queue drains in order with the capacity that is left. The queue skips
-/// a call that is too close to its deadline to finish. The queue has no limit: it holds the calls that you make within
-/// their timeout. While the client's thread is saturated, it reports the timeouts of queued calls up to several seconds
-/// late.
+/// the group answers again, new calls go first. The queued calls are sent in order, as fast as the group can serve them
+/// besides the new calls. The queue skips a call that is too close to its deadline to finish. The queue has no limit:
+/// it holds the calls that you make within their timeout. While the client's thread is saturated, it reports the
+/// timeouts of queued calls up to several seconds late.
 ///
 /// # Sessions
 ///
@@ -141,8 +141,9 @@ impl<S: RemoteMachine> Client<S> {
         self.propose_with(group, command, ProposeOptions::default(), timeout)
     }
 
-    /// Continues a command in a session that has timed out with an unknown outcome. The command is applied at most
-    /// once, however often you resume it, whereas another [`propose`](Self::propose) could apply it twice.
+    /// Retries a command that was proposed in a client session, and timed out with an unknown outcome. The command is
+    /// applied at most once, however often you resume it, whereas another [`propose`](Self::propose) could apply it
+    /// twice.
     ///
     /// Returns `None` for any other `error`. The request fails with [`ClientErrorKind::SessionExpired`] if the group
     /// has evicted the session or was restored meanwhile. Resume with any client of this type in the same cluster.
@@ -239,8 +240,8 @@ impl<S: RemoteMachine> Client<S> {
 
     /// Performs a read whose answer reflects every proposal that completed `staleness_max` or longer before this call.
     ///
-    /// A replica answers by itself if it has confirmed its state with a quorum within the bound. Otherwise this is a
-    /// [`Client::read`]. A later read may see an older state, if another replica answers it.
+    /// A replica answers by itself if a quorum has confirmed within the last `staleness_max` that the replica is up to
+    /// date. Otherwise this is a [`Client::read`]. A later read may see an older state, if another replica answers it.
     pub fn bounded_read(
         &self,
         group: GroupId,

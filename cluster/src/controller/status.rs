@@ -21,8 +21,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct ControllerStatus {
     /// The host that runs the controller, which is the host of the catalog's leader.
     pub host: HostId,
-    /// Whether the controller has surveyed the cluster since it started on that host. Until then, the other fields are
-    /// empty.
+    /// Whether the controller has collected the state of all hosts since it started on that host. Until then, the other
+    /// fields are empty.
     pub surveyed: bool,
     /// The hosts whose replicas the controller is rebuilding.
     pub replacing: Vec<HostId>,
@@ -34,7 +34,7 @@ pub struct ControllerStatus {
     pub remaining: usize,
     /// What the controller leaves undone for now, and why.
     pub waiting: Vec<ControllerWait>,
-    /// The last failure since a step finished. Failed steps are planned again.
+    /// The latest failure of a step, unless a step has succeeded since. Failed steps are planned again.
     pub problem: Option<String>,
     /// Problems of hosts, which the health report shows as findings.
     #[serde(skip)]
@@ -54,7 +54,8 @@ pub(crate) enum Trouble {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ControllerWait {
-    /// Too many hosts are down, which is more likely an outage than a loss.
+    /// So many hosts are down that a temporary outage is more likely than their permanent loss, so their replicas are
+    /// not rebuilt.
     #[non_exhaustive]
     MostHostsDown {
         /// The hosts that have replicas and do not answer.
@@ -74,7 +75,8 @@ pub enum ControllerWait {
         /// The host.
         host: HostId,
     },
-    /// A host's repair delay is over, but another host is being replaced.
+    /// A host has been down for longer than the policy's `repair_after`, but another host's replicas are being rebuilt
+    /// first.
     #[non_exhaustive]
     Queued {
         /// The host.
@@ -105,13 +107,13 @@ pub enum ControllerWait {
         count: usize,
         /// The first ten of these groups.
         groups: Vec<GroupId>,
-        /// The seconds until the first replica is rebuilt. `None` if the replicas are kept. They are kept if the policy
-        /// forbids repairs, two replicas of a group have the same kind of fault, or a replica has found an invariant
-        /// violation.
+        /// The seconds until the first replica is rebuilt. `None` if the controller will not rebuild the replicas. That
+        /// is the case if the policy forbids repairs. It is also the case if two replicas of a group have the same kind
+        /// of fault, or a replica has found an invariant violation.
         remaining_s: Option<u64>,
     },
-    /// Groups have lost their spread over the zones. No host that could restore the spread has been up for the repair
-    /// delay.
+    /// Groups are no longer spread over the zones. The controller waits until a host that could restore the spread has
+    /// been up for the policy's `repair_after`.
     #[non_exhaustive]
     Spread {
         /// The number of groups.
@@ -122,7 +124,7 @@ pub enum ControllerWait {
 }
 
 impl ControllerStatus {
-    /// Whether the last survey found nothing to do and nothing to wait for.
+    /// Whether the controller's last check of the cluster found nothing to do and nothing to wait for.
     pub fn is_idle(&self) -> bool {
         self.surveyed && self.running + self.remaining == 0 && self.waiting.is_empty() && self.problem.is_none()
     }

@@ -43,7 +43,7 @@ pub enum PlacementError {
     NoFactory {
         /// The host.
         host: HostId,
-        /// The name of the factory that the host lacks, or `None` if the group was started by hand.
+        /// The name of the factory that the host lacks, or `None` if the group was started without a factory.
         machine: Option<String>,
     },
     /// The host refuses new replicas.
@@ -131,7 +131,7 @@ pub enum PlacementError {
     /// The request is for one epoch of the group, but a restore or a recovery has started another epoch.
     #[error("the group's leader is in epoch {found}, not {expected}; read the membership again")]
     EpochMismatch {
-        /// The epoch that the request was derived from, or began in.
+        /// The epoch that the request was planned for, or else the group's epoch when the request began.
         expected: GroupEpoch,
         /// The leader's epoch.
         found: GroupEpoch,

@@ -54,9 +54,9 @@ impl fmt::Display for Fenced {
 impl Cluster {
     /// Returns the members on this host that other hosts have fenced, if there are any. Does not block.
     ///
-    /// A host learns of a fence within seconds of connecting, even without a catalog. The report ends once any host
-    /// knows that the members are removed or their groups deleted. The report also ends once the reporting hosts no
-    /// longer have those groups, or are retired or declared lost.
+    /// A host learns of a fence within seconds of connecting, even without a catalog. A member is no longer reported
+    /// once any host knows that it was removed or that its group was deleted. Nor is it reported once the hosts that
+    /// fenced it no longer have its group, are retired, or were declared lost in a recovery.
     pub fn fenced(&self) -> Option<Fenced> {
         FenceReports::of(&self.node).fenced
     }

@@ -17,8 +17,8 @@ impl Cluster {
     ///
     /// Resolves to [`GroupExists`](crate::error::PlacementError::GroupExists) if a reachable host has the group with
     /// other members, as it does after a move, and to [`GroupDeleted`](crate::error::PlacementError::GroupDeleted) for
-    /// a used ID. Resolves to [`Unreachable`](crate::error::PlacementError::Unreachable) if the hosts that do not
-    /// answer are enough to hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
+    /// a used ID. Resolves to [`Unreachable`](crate::error::PlacementError::Unreachable) if so many hosts do not answer
+    /// that a group with this ID could exist on them alone: see [`NewGroup::unreachable_hosts_max`].
     ///
     /// The [catalog](Self::init) decides whether the ID is free, and finishes an interrupted creation. Without a
     /// catalog, a new group is refused with [`Invalid`](crate::error::PlacementError::Invalid), unless this host may
@@ -44,9 +44,9 @@ impl Cluster {
     /// With `after`, the move begins only if the membership's [change ID](longboat_raft::Membership::change_id) still
     /// equals `after`.
     ///
-    /// Repeating the call on any host resumes the move, or reports that the move is complete. The move of a voter or
-    /// witness also completes without a caller. If `to` cannot run a new non-voting or catching-up member, that member
-    /// is removed again.
+    /// Repeating the call on any host resumes the move, or reports that the move is complete. Once begun, the move of a
+    /// voter or witness completes even if the caller stops waiting. If `to` cannot run a new non-voting or catching-up
+    /// member, that member is removed again.
     ///
     /// The old replica's data is deleted once the other members have stored its removal. If its host is down, the
     /// result has `data_left`, and the host deletes the data when it returns.
@@ -118,7 +118,7 @@ impl Cluster {
     /// Such hosts can serve requests until they are reachable again, and then delete their replicas. Repeating the call
     /// is harmless.
     ///
-    /// A range is deleted with any keys that it has taken over since you saw it, so prefer
+    /// This call deletes a range even if a merge has given it more keys since you last listed it, so prefer
     /// [`delete_range`](Self::delete_range).
     ///
     /// | Result | Meaning |
@@ -131,8 +131,9 @@ impl Cluster {
     /// The hosts repeat an incomplete deletion until the missing hosts are reachable or retired. Repeat the call to
     /// learn when the deletion is complete.
     ///
-    /// A replica that is in a split or a membership change gets up to 10 seconds to finish it. The child of a split
-    /// outlives its parent, unless no replica of the parent has created it by then.
+    /// A replica that is in a split or a membership change gets up to 10 seconds to finish it. The child of such a
+    /// split is not deleted with its parent, provided that a replica of the parent has created the child within that
+    /// time.
     pub fn delete_group(&self, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
         self.node.placement().delete_group(group, timeout)
     }

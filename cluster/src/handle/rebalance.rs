@@ -42,10 +42,11 @@ impl Cluster {
     /// off, the call also does what [`rebalance`](Self::rebalance) does. Progress, cancellation and resumption work as
     /// in a rebalance.
     ///
-    /// The call fails without a change if `host` is this host or unknown, or if no cluster is founded yet. It also does
-    /// so if a group on `host` has no quorum, has no factory, or would have too few hosts or zones. The call fails
-    /// before the retirement if another host is down, or if a group may exist only on leaving hosts that are down: see
-    /// [`RebalanceOptions::accept_data_loss`].
+    /// The call fails without a change if `host` is this host or unknown, or if no cluster is founded yet. It also
+    /// fails without a change if a group on `host` cannot move: the group has no quorum or no factory, or too few hosts
+    /// or zones would remain. The call may move replicas, but fails instead of retiring `host`, if another host is
+    /// down. It fails in the same way if a group may exist only on hosts that are both down and being decommissioned:
+    /// see [`RebalanceOptions::accept_data_loss`].
     pub fn decommission(
         &self,
         host: HostId,
@@ -58,7 +59,8 @@ impl Cluster {
     /// Undoes a [`decommission`](Self::decommission), so that the host takes replicas again. Resolves once the hosts
     /// that are up have stored the cancellation. Replicas that have moved stay where they are.
     ///
-    /// The call fails if `host` is unknown, or if gossip has retired `host`. Dropping the result cancels nothing.
+    /// The call fails if `host` is unknown, or if the cluster uses gossip and `host` is retired already. Dropping the
+    /// result cancels nothing.
     pub fn cancel_decommission(&self, host: HostId) -> PendingRebalance<()> {
         self.on_thread(move |cluster, _| block_on(Surveyor::new(&cluster.node).undo(host)))
     }
@@ -70,8 +72,9 @@ impl Cluster {
     /// [skipped](RebalanceReport::skipped). The call fails without a change if `host` is unknown, down or being
     /// decommissioned.
     ///
-    /// The call keeps a replica if the other members may have started its group again from scratch. It repairs the
-    /// other replicas, and then fails with [`RebalanceError::OnlyCopy`]. See [`RebalanceOptions::accept_data_loss`].
+    /// The call keeps a replica on `host` if the other members may have restarted its group with an empty state,
+    /// because that replica may have the only copy of some writes. It repairs the other replicas, and then fails with
+    /// [`RebalanceError::OnlyCopy`]. See [`RebalanceOptions::accept_data_loss`].
     pub fn repair(
         &self,
         host: HostId,

@@ -66,9 +66,9 @@ pub struct VerifyProgress {
 #[non_exhaustive]
 #[must_use = "replicas may differ; check the report"]
 pub struct VerifyReport {
-    /// Whether `groups` is empty, and no group can have been missed.
+    /// Whether every group passed the check: `groups` is empty, and the check cannot have overlooked a group.
     pub verified: bool,
-    /// What the list of groups is based on.
+    /// Which hosts did not answer when the groups were listed, and whether the catalog did.
     pub coverage: Coverage,
     /// The number of groups whose replicas all have the same state.
     pub equal: u64,
@@ -90,9 +90,9 @@ pub struct UnverifiedGroup {
     pub index: Option<Index>,
     /// The hosts whose replicas differ from a majority of the group's replicas. Empty if there is no such majority.
     pub differing: Vec<HostId>,
-    /// Whether `differing` has hosts, and the equal voters are a quorum. Only then may the differing replicas be
-    /// deleted and repaired. The equal voters may be copies of one wrong replica, so back up the differing replicas
-    /// first.
+    /// Whether some replicas differ from the majority, and the voters that agree with each other are a quorum. Only
+    /// then may the differing replicas be deleted and repaired. The voters that agree may be copies of one wrong
+    /// replica, so back up the differing replicas first.
     pub repairable: bool,
     /// The details, for people.
     pub cause: String,

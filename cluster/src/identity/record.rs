@@ -19,7 +19,7 @@ const EPOCHS_PER_GENERATION: u64 = 1000;
 /// number.
 const EARLIER_EPOCHS_MAX: u64 = 30_000;
 
-/// The random ID that a cluster gets when it is initialized. Rebuilds keep it.
+/// The random ID that a cluster gets when it is initialized. The ID stays the same when the catalog is rebuilt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
@@ -59,7 +59,7 @@ impl<'de> Deserialize<'de> for ClusterId {
 pub struct ClusterRecord {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Orders the cluster's catalogs. A rebuild or a restore raises the generation.
+    /// A number that rises whenever the catalog is rebuilt or restored, so the newest catalog has the highest.
     pub generation: u64,
     /// The catalog's group.
     pub group: GroupId,

@@ -122,11 +122,11 @@ impl Cluster {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum FoundRange {
-    /// The group has no keys that could change: it is no range, or it is gone or deleted.
+    /// The group can be deleted without a version, because it is not a range, is `gone`, or is deleted already.
     None,
-    /// A replica has reported its keys.
+    /// The group is a range, and one of its replicas has reported the range's span and version.
     Seen(RangeView),
-    /// The group may have replicas that are stopped or do not answer.
+    /// The group's keys are unknown, because its replicas may be stopped or on hosts that do not answer.
     Hidden,
 }
 

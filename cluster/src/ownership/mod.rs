@@ -48,8 +48,8 @@ pub(crate) struct Problems {
 pub struct RangeMap {
     /// The groups that report a descriptor, by key space and key.
     pub ranges: Vec<RangeView>,
-    /// The first 100 spans without exactly one owner. No span is reported while hosts that do not answer may hide a
-    /// group.
+    /// The first 100 spans without exactly one owner. The list is empty while a group could exist only on hosts that do
+    /// not answer.
     pub faults: Vec<OwnershipFault>,
     /// The hosts that did not answer. Ranges that exist only on these hosts are not listed.
     pub unreachable: Vec<HostId>,
@@ -72,7 +72,7 @@ pub struct RangeView {
     pub leader: Option<HostId>,
     /// The hosts that run a replica with state.
     pub hosts: Vec<HostId>,
-    /// The largest [size](Cluster::report_size) that a replica of this generation has reported.
+    /// The largest [size](Cluster::report_size) that a replica with this generation of the descriptor has reported.
     pub size: Option<u64>,
 }
 

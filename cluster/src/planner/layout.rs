@@ -29,9 +29,9 @@ pub struct HostLayout {
     pub leaving: bool,
     /// The machine types for which the host has a factory.
     pub machine_types: BTreeSet<String>,
-    /// The health that the host reports. A host that is neither fit nor merely draining gets a replica only if the
-    /// replica must move, and no other host can take it without crowding a zone. A draining host is chosen last. In
-    /// each case, the host keeps the replicas that it has.
+    /// The health that the host reports. An unhealthy host gets a replica only as a last resort: the replica must move,
+    /// and any other host would put too many of the group's replicas in one zone. A host whose only problem is that it
+    /// is being drained can get any replica, but is chosen last. Either host keeps the replicas that it has.
     pub health: HostHealth,
     /// The host gets no new replica, not even of the catalog, but keeps a catalog replica that it has.
     pub(crate) refuses_new_replicas: bool,
@@ -73,8 +73,8 @@ pub(crate) struct Wanted {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupLayout {
-    /// The group's machine type. `None` for a group that was started by hand, which counts as load but is never
-    /// changed.
+    /// The group's machine type. `None` for a group that was started without a factory. Such a group counts towards its
+    /// hosts' load, but the planner never changes it.
     pub machine_type: Option<String>,
     /// The change ID of the group's membership.
     pub change_id: Index,

@@ -146,7 +146,7 @@ pub enum SkipReason {
     /// No factory can start a new replica of the group.
     #[error("it was not started by a factory; replace its replica by hand")]
     Unmanaged,
-    /// A host could take a replica, but keeps a replica of the group that is not a member.
+    /// A host could take a new replica, but still stores a stray replica of the same group.
     #[error(
         "a host that could take it keeps a stray replica of it; run `longboat cluster cleanup` or `longboat remove-data`"
     )]

@@ -10,7 +10,7 @@ use longboat_raft::{GroupId, HostId};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RebalanceError {
-    /// There is no plan.
+    /// The planner could not make a plan.
     #[error(transparent)]
     Plan(#[from] PlanError),
     /// A host was asked to decommission itself.
@@ -22,7 +22,8 @@ pub enum RebalanceError {
     /// The decommission was undone while it ran.
     #[error("the decommission of host {0} was undone")]
     Undone(HostId),
-    /// The host has no known replica left, but hosts that are down may have groups with a member on that host.
+    /// The host to retire seems to have no replica left, but other hosts are down, and their groups may still have a
+    /// member on it.
     #[error("cannot retire host {host} while hosts {down:?} are down; start or decommission them, then repeat this")]
     #[non_exhaustive]
     HostsDown {
@@ -31,7 +32,8 @@ pub enum RebalanceError {
         /// The hosts that did not answer.
         down: Vec<HostId>,
     },
-    /// The host is down, and a group may have all its replicas on it and on other leaving hosts that are down.
+    /// The host is down, and a group may have all its replicas on it and on other hosts that are both down and being
+    /// decommissioned.
     #[error(
         "cannot retire host {host}: a group may exist only on hosts {down:?}, which are down; start them, or repeat this with accept_data_loss (--accept-data-loss); \
          the host keeps leaving unless you run this with --undo"
@@ -81,8 +83,9 @@ pub enum RebalanceError {
     /// The cluster's catalog, which decides decommissions, has no quorum or could not move off the host.
     #[error(transparent)]
     Catalog(ClusterError),
-    /// The host to decommission or repair may have writes that no other host has. The group of those writes is missing,
-    /// has started again from scratch, shares its ID with another group, or lacks a leader or its state.
+    /// The host to decommission or repair may have writes that no other host has. This happens if their group is
+    /// missing from the other hosts, has restarted with an empty state, or shares its ID with another group. It also
+    /// happens if the group lacks a leader or its state.
     #[error(
         "host {host} may have the only copy of some writes of group {group}; see `longboat cluster health`, or repeat this with accept_data_loss (--accept-data-loss)"
     )]

@@ -17,7 +17,8 @@ pub struct RebalanceOptions {
     pub plan: PlanOptions,
     /// Whether to report the plan and change nothing. Default: false.
     pub dry_run: bool,
-    /// The maximum number of moves under way, including the moves of other executors. Default: 32; from 1 to 1,024.
+    /// The maximum number of moves under way, including those that other calls or the controller started. Default: 32;
+    /// from 1 to 1,024.
     pub concurrent_moves: usize,
     /// The maximum number of moves under way to one host. Default: 8; from 1 to 1,024.
     pub concurrent_moves_per_host: usize,

@@ -16,8 +16,8 @@ pub struct RebalanceProgress {
     pub running: usize,
     /// The number of planned steps that have not started. The number changes with the plan.
     pub remaining: usize,
-    /// The last failure since a step finished. Failed steps are planned again. If there is no failure, the text names
-    /// the host that the plan avoids because of its health.
+    /// The latest failure of a step, unless a step has succeeded since. Failed steps are planned again. If there is no
+    /// failure, the text names the host that the plan avoids because of its health.
     pub problem: Option<String>,
 }
 
@@ -27,8 +27,9 @@ pub struct RebalanceProgress {
 pub struct RebalanceReport {
     /// Whether this is only a plan.
     pub dry_run: bool,
-    /// Whether no group was left out: `skipped`, `unhealthy`, `unsurveyed` and `obstacle` are empty. A decommission
-    /// fails unless it empties its host, and is complete if there is no `obstacle` and no group lacks a quorum.
+    /// Whether no group was left out: `skipped`, `unhealthy`, `unsurveyed` and `obstacle` are empty. For a
+    /// decommission, it means only that there is no `obstacle` and every group has a quorum. A decommission that cannot
+    /// empty its host returns an error instead of a report.
     pub complete: bool,
     /// Whether a host was retired.
     pub retired: bool,
@@ -41,14 +42,16 @@ pub struct RebalanceReport {
     /// See [`Plan::unhealthy`](crate::planner::Plan::unhealthy).
     pub unhealthy: Vec<GroupId>,
     /// The hosts that did not answer, if there are so many that all replicas of some group could be on them. While the
-    /// catalog does not answer, the list also has the hosts that may have lost a whole group. The report does not list
-    /// such a group.
+    /// catalog does not answer, the list also has the hosts that may have lost a whole group. A group that exists only
+    /// on these hosts appears nowhere in the report.
     pub unsurveyed: Vec<HostId>,
     /// In the dry run of a decommission, why the host could not be retired. In the dry run of a repair, why the repair
     /// would fail.
     ///
-    /// The field is also set if a repair finds no replica on any host, or if a rebalance finds none from a host that
-    /// has reached no seed. It is set too if a replica ignores the members that serve a group of the repaired host.
+    /// A repair also sets the field if it finds no replica on any host. A rebalance does the same, but only if the
+    /// calling host has reached none of its seeds (the hosts that it first contacts to join). Finally, a repair sets
+    /// the field if one of the repaired host's groups has a replica that ignores the members now serving the group.
+    /// That replica may have the only copy of some writes.
     pub obstacle: Option<String>,
 }
 

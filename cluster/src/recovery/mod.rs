@@ -70,11 +70,12 @@ impl RecoverOptions {
         Self { dry_run, ..self }
     }
 
-    /// Also recovers a group that may be the ancestor of a surviving group. Such a group is refused by default if
-    /// neither the catalog nor a survivor knows the groups between the two.
+    /// Also recovers a group that may be the ancestor of a surviving group. By default, such a group is not recovered
+    /// if neither the catalog nor a surviving replica knows the chain of splits between the two groups.
     ///
-    /// The option also covers a group whose keys have returned to an ancestor, if that ancestor has since been deleted
-    /// or is gone. A relative may then own the keys. **If the risk is real, both groups will own the same keys.**
+    /// The option also recovers a group whose keys an earlier restore or recovery gave back to an ancestor that is now
+    /// deleted or `gone`. Another group that split off that ancestor may own the keys by now. **If the risk is real,
+    /// both groups will own the same keys.**
     #[must_use]
     pub fn accept_overlap(self, accepts_overlap: bool) -> Self {
         Self { accepts_overlap, ..self }

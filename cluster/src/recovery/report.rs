@@ -95,7 +95,8 @@ pub struct GroupRecovery {
 pub enum RecoveryOutcome {
     /// The group is *whole*: it has every acknowledged write.
     Whole,
-    /// The group has its survivor's entire log, but the lost hosts may have acknowledged later writes.
+    /// The group continues from the entire log of a surviving replica, but the lost hosts may have acknowledged later
+    /// writes.
     MayHaveLostWrites,
     /// The group is *gone*: no surviving replica has its state.
     Gone,

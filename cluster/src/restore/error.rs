@@ -21,7 +21,8 @@ pub enum OnlineRestoreError {
     /// The calling host has closed or failed.
     #[error("this host is closed; repeat the restore at any host")]
     Closed,
-    /// No groups were named, and each group of the backup exists, or is a range whose keys other ranges own.
+    /// The options name no groups, and nothing needs restoring. Each group of the backup either still exists, or is a
+    /// range whose keys now belong to other ranges.
     #[error(
         "every group of the backup exists, or other ranges own its keys, so there is nothing to restore; if some have \
          lost their quorum, run `longboat cluster recover`; if a merged range is gone, delete it; if health \
@@ -29,7 +30,8 @@ pub enum OnlineRestoreError {
          group by the backup, name it with --groups and add --rollback"
     )]
     NothingToRestore,
-    /// No groups were named, and the only groups of the backup that do not exist were deleted.
+    /// The options name no groups, and every group of the backup that no longer exists was deleted rather than lost. A
+    /// deleted group is restored only if you name it.
     #[error(
         "no group of the backup is lost, and a deleted group returns only if you name it; to bring these back, add \
          --groups {}",
@@ -47,16 +49,16 @@ pub enum OnlineRestoreError {
         /// A host that has such a replica.
         host: HostId,
     },
-    /// A group that a rollback replaces has only its ID in common with the export. The two groups do not come from the
-    /// same split.
+    /// The group to roll back has the same ID as a group in the backup, but the two were not created by the same split,
+    /// so they may have different keys.
     #[error(
         "group {0} comes from another split than the backup's group with that ID, so it may have other keys, which a \
          rollback would lose; use a backup that has it as it is now, or copy all of its keys that you need, delete \
          it, and repeat this"
     )]
     LineageMismatch(GroupId),
-    /// A group that a rollback replaces has keys that belonged, in the backup, to a descendant that the call does not
-    /// name.
+    /// A group to roll back now has keys that belonged to one of its descendants at the time of the backup. The options
+    /// do not name that descendant.
     #[error(
         "group {group} or its children have keys that group {child} had in the backup, as after an earlier rollback, so \
          this one would leave those without an owner; name group {child} too, or use another backup if this one lacks it"
@@ -80,7 +82,8 @@ pub enum OnlineRestoreError {
          replica, or copy that storage yourself and add --overwrite-storage"
     )]
     StorageNotKept(GroupId),
-    /// A range that a rollback replaces has keys that no export of the named ranges has.
+    /// A range that the rollback would replace now has keys that are in none of the exports to restore. Those keys
+    /// would be left without an owner.
     #[error(
         "range {group} has other keys than those to roll back, as after a merge or an earlier rollback, so after \
          this rollback {gap}; to keep those, split it there with `split_at`, and to roll them back too, \
@@ -92,7 +95,8 @@ pub enum OnlineRestoreError {
         /// The first span that would have no owner.
         gap: Box<OwnershipFault>,
     },
-    /// No groups were named, and some keys have no owner. The backup has those keys only in a range that still exists.
+    /// The options name no groups, and some keys have no owner. At the time of the backup, those keys belonged to a
+    /// range that still exists, so only a rollback of that range restores them.
     #[error(
         "{gap}, and the backup has them in range {group}, which still exists but does not serve them; if `longboat \
          cluster ranges` keeps showing that gap, only a rollback of that range brings them back, and its later writes \
@@ -117,7 +121,8 @@ pub enum OnlineRestoreError {
         /// The other group.
         owner: GroupId,
     },
-    /// Whether a group's keys are free depends on a group that does not serve.
+    /// Another group may own keys of a group to restore. The restore cannot check this, because that other group is not
+    /// serving requests now.
     #[error(
         "group {relative} may own keys of group {group}, and cannot tell while it does not serve; start or recover it \
          first, restore it too if it is gone, wait if it is being created or split off, or give up its data and \
@@ -126,7 +131,8 @@ pub enum OnlineRestoreError {
     RelativeUnavailable {
         /// The group to restore.
         group: GroupId,
-        /// The group that does not serve: a relative of the group to restore, or another range.
+        /// The group that is not serving requests. It is either related by splits to the group to restore, or is
+        /// another range.
         relative: GroupId,
     },
     /// A host that is needed for a voter lacks the group's factory.
@@ -145,7 +151,7 @@ pub enum OnlineRestoreError {
          with --onto"
     )]
     NoHost(GroupId),
-    /// The group has no epoch left.
+    /// The group's epoch number is at its maximum, so the restore cannot start a new epoch.
     #[error("group {0} has used its last epoch")]
     NoEpochLeft(GroupId),
     /// Another restore is running.

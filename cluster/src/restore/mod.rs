@@ -141,22 +141,22 @@ impl OnlineRestoreOptions {
     /// except in [a copy](OnlineRestoreReport::replaced) that their hosts keep. A range is rolled back with all keys
     /// that it had in the backup, whichever ranges have those keys now.
     ///
-    /// The groups serve until the backup is staged on their hosts. A failure before that point leaves the groups as
-    /// they are. After that point, the catalog's leader finishes the rollback. A rollback needs a finalized upgrade,
-    /// and replaces at most 10,000 groups.
+    /// The groups keep serving until their exports have been copied to their hosts. A failure before that point leaves
+    /// the groups as they are. After that point, the catalog's leader finishes the rollback. A rollback needs the
+    /// cluster's upgrade to be finalized, and replaces at most 10,000 groups.
     pub fn rollback(self, is_rollback: bool) -> Self {
         Self { is_rollback, ..self }
     }
 
-    /// Lets a rollback continue where it cannot keep the old state, so **copy the groups' storage first**. The rollback
-    /// then replaces an on-disk state machine or a range that runs on no host. A repeated rollback also finishes if
-    /// copying the old state fails.
+    /// Lets a rollback continue even if it cannot save a copy of a group's current state, so **copy the groups' storage
+    /// first**. The rollback then replaces an on-disk state machine or a range that runs on no host. A repeated
+    /// rollback also finishes if copying the old state fails.
     pub fn overwrite_storage(self, overwrites_storage: bool) -> Self {
         Self { overwrites_storage, ..self }
     }
 
-    /// Places the replicas only on these hosts. By default any host may get a replica. A group stays on its former
-    /// hosts as far as the zones allow.
+    /// Places the replicas only on these hosts. By default any host may get a replica. A group returns to its former
+    /// hosts, as far as that keeps it spread over the zones.
     pub fn hosts(self, hosts: impl IntoIterator<Item = HostId>) -> Self {
         Self { hosts: Some(hosts.into_iter().collect()), ..self }
     }

@@ -16,32 +16,35 @@ pub struct OnlineRestoreReport {
     pub groups: Vec<RestoredGroup>,
     /// The number of the backup's groups that were left alone because they exist. Zero if the groups were named.
     pub existing: usize,
-    /// The other groups that were left alone, sorted. These groups do not serve, because their replicas are superseded,
-    /// stopped or without their state. Start or [recover](crate::Cluster::recover) these groups, or delete them and
-    /// repeat the restore.
+    /// The other groups that were left alone, sorted. These groups exist but are not serving requests, because their
+    /// replicas are superseded, are stopped or lack their state. Start or [recover](crate::Cluster::recover) these
+    /// groups, or delete them and repeat the restore.
     #[serde(default)]
     pub unavailable: Vec<GroupId>,
     /// The groups that were left out because they were deleted, sorted. Name them to bring them back.
     #[serde(default)]
     pub deleted: Vec<GroupId>,
     /// The first 100 spans that still have no owner. The list covers the key spaces of the restored ranges, or of the
-    /// whole backup if no groups were named. A retired range may yet take a span back, so compare the list with
-    /// [`Cluster::ranges`](crate::Cluster::ranges).
+    /// whole backup if no groups were named. A listed span may get an owner after the call returns: if the restore has
+    /// undone a merge, the range that the merge retired serves its old keys again. Call
+    /// [`Cluster::ranges`](crate::Cluster::ranges) to see which gaps remain.
     #[serde(default)]
     pub gaps: Vec<OwnershipFault>,
-    /// The first 100 retired ranges that may serve again after this restore, with the rows that they had when they
-    /// merged. If another backup has later rows for their keys, restore those rows first.
+    /// The first 100 retired ranges that may serve again because this restore undoes their merge. Each would serve the
+    /// rows that it had at the time of the merge. If another backup has later rows for their keys, restore those rows
+    /// first.
     #[serde(default)]
     pub returning: Vec<GroupId>,
-    /// In a [rollback](crate::restore::OnlineRestoreOptions::rollback): the named groups that existed, and all other
-    /// ranges that had keys of their exports. Those other ranges are deleted.
+    /// In a [rollback](crate::restore::OnlineRestoreOptions::rollback): the named groups that existed, and every other
+    /// range that owned some of the keys being restored. Those other ranges are deleted.
     #[serde(default)]
     pub replaced: Vec<ReplacedGroup>,
-    /// Whether the backup is of another timeline: the backup precedes a restore of this cluster, or was taken from a
-    /// copy of this cluster.
+    /// Whether the backup was taken before an earlier restore of this cluster, or was taken from a copy of this
+    /// cluster.
     #[serde(default)]
     pub other_timeline: bool,
-    /// Whether the backup's manifest says that it is [one moment](crate::backup::BackupManifest::consistent).
+    /// Whether the backup's manifest says that all its groups were captured at [the same
+    /// moment](crate::backup::BackupManifest::consistent).
     #[serde(default)]
     pub consistent: bool,
     /// Whether the cluster also has groups that this restore leaves alone. The restored and the untouched groups then
@@ -111,8 +114,8 @@ pub struct RestoredGroup {
     pub stored: Vec<HostId>,
     /// The number of voters that the group should have: the policy's number, or else the group's former number.
     pub voters_wanted: usize,
-    /// Whether the export has a range descriptor. For a group without a descriptor, the restore checks only the splits,
-    /// and not the keys.
+    /// Whether the export has a range descriptor. For a group without a descriptor, the restore detects overlaps with
+    /// other groups only from the recorded splits, and cannot compare their keys.
     #[serde(default)]
     pub is_range: bool,
 }

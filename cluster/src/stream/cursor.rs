@@ -18,9 +18,9 @@ const SHOWN_CHARS_MAX: usize = 100;
 
 /// A named position in a group's change stream, from `NodeHost::cursor`.
 ///
-/// The group replicates the cursor and retains the changes after it, up to a bound. Both survive restarts, leader
-/// changes, log compaction and the replacement of replicas. The handle is cheap to clone and works on any host, and
-/// through a `Connection`.
+/// The group replicates the cursor and retains the changes after it, up to a bound. The cursor and those changes
+/// survive restarts, leader changes, log compaction and the replacement of replicas. The handle is cheap to clone and
+/// works on any host, and through a `Connection`.
 ///
 /// Each call tries the group's replicas until one responds or its `timeout` passes. All calls are safe to repeat.
 ///
@@ -135,8 +135,8 @@ impl Cursor {
         self.spawn(async move { this.find(timeout).await })
     }
 
-    /// Deletes the cursor and releases the changes that only it retained. The copies that children of splits have
-    /// inherited are separate cursors.
+    /// Deletes the cursor and releases the changes that only it retained. A split gives the child group a copy of the
+    /// cursor, and this call does not delete such copies.
     ///
     /// A deletion that has succeeded never affects a later cursor of the same name.
     pub fn delete(&self, timeout: Duration) -> CursorCall<()> {

@@ -75,7 +75,8 @@ pub struct Gap {
     /// The last position before the gap.
     pub after: StreamPosition,
     /// The position after which changes are available again. Another consumer has acknowledged that position, or the
-    /// cursor was deleted and created again there. `None` if the cursor has exceeded its lag bound.
+    /// cursor was deleted and created again there. `None` if the cursor has expired, because its unacknowledged changes
+    /// exceeded `lag_bytes_max`.
     pub resume: Option<StreamPosition>,
 }
 

@@ -27,7 +27,7 @@ named_enum! {
     }
 }
 
-/// What a view is based on.
+/// Which sources answered when a report on the cluster, such as a health check, was collected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Coverage {
@@ -35,7 +35,7 @@ pub struct Coverage {
     pub host: HostId,
     /// Whether the catalog answered.
     pub catalog: CatalogAccess,
-    /// The hosts that did not answer, and are neither retired nor lost.
+    /// The hosts that did not answer, and are neither retired nor declared lost in a recovery.
     pub unanswered: Vec<HostId>,
 }
 

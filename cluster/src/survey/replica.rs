@@ -20,7 +20,8 @@ pub enum StrayReason {
     /// The replica's group has the ID of another group, which the catalog recorded first. The replica keeps running,
     /// and is never removed.
     Clash,
-    /// A host of release 0.1.4 keeps the replica from an unfinished offline restore. That release has two such reasons.
+    /// The replica is left over from an unfinished offline restore, on a host that runs release 0.1.4. This variant
+    /// stands for both reasons that such a host reports for it.
     #[doc(hidden)]
     #[serde(other)]
     Unfinished,

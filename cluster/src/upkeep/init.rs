@@ -52,8 +52,8 @@ impl InitOptions {
 
     /// Replaces a catalog that has no quorum by a new one, built from what the hosts have. The policy is reset.
     ///
-    /// The `lost` hosts must not answer. A data directory that misses the rebuild stops serving when it returns, and
-    /// keeps its data. If an operator lets that directory rejoin, the catalog records its groups.
+    /// The `lost` hosts must not answer. A host whose data directory was offline during the rebuild stops serving when
+    /// it returns, and keeps its data. If an operator lets that directory rejoin, the catalog records its groups.
     pub fn rebuild(self, lost: impl IntoIterator<Item = HostId>) -> Self {
         Self { rebuild: true, lost: lost.into_iter().collect(), ..self }
     }

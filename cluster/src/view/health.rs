@@ -154,7 +154,7 @@ impl Finding {
 pub struct Health {
     /// Whether no finding is an [error](Severity::Error).
     pub healthy: bool,
-    /// What the view is based on.
+    /// Which hosts did not answer, and whether the catalog did.
     pub coverage: Coverage,
     /// What is wrong, most serious first.
     pub findings: Vec<Finding>,

@@ -29,7 +29,7 @@ use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A timeout with which a view takes less than 2 seconds, even if a host is paused.
+/// A timeout with which `health`, `hosts` and `groups` take less than 2 seconds, even if a host is paused.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(1200);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
@@ -37,7 +37,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Hosts {
-    /// What the view is based on.
+    /// Which hosts did not answer, and whether the catalog did.
     pub coverage: Coverage,
     /// All hosts, including retired ones, sorted by ID.
     pub hosts: Vec<HostView>,
@@ -72,7 +72,7 @@ impl Default for GroupFilter {
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Groups {
-    /// What the view is based on.
+    /// Which hosts did not answer, and whether the catalog did.
     pub coverage: Coverage,
     /// The selected groups, sorted by ID.
     pub groups: Vec<GroupView>,

@@ -64,14 +64,14 @@ pub(in crate::backup) enum Exported {
     Earlier(Index, PathBuf),
 }
 
-/// What the running backups keep on a host.
+/// The replica states that running backups preserve on a host until they are exported.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PinStats {
-    /// The backups that have taken their moment, and are exporting it.
+    /// The number of backups that have captured their groups' states, and are exporting them.
     pub moments: u64,
-    /// The number of replicas whose pinned state is kept in a view or a file.
+    /// The number of replicas whose captured state is being preserved, as a point-in-time view or as a file.
     pub replicas: u64,
-    /// By how much the free disk space has shrunk since the oldest of the moments being exported.
+    /// By how much the free disk space has shrunk since the oldest of these backups captured its groups' states.
     pub kept_bytes: u64,
 }
 

@@ -79,7 +79,8 @@ fn inject(
     let mut counts = BTreeMap::new();
     while began.elapsed() < lasts {
         std::thread::sleep(Duration::from_millis(rng.between(500, 2_000)));
-        // The other clients meet this client's locks, and abandon them if it stays away.
+        // Pause or kill a client, which may be holding locks. If it does not resume in time, other clients that run
+        // into those locks abort its uncommitted transactions.
         let client = rng.pick(clients);
         let is_paused = rng.chance(500);
         client.signal(if is_paused { Signal::STOP } else { Signal::KILL })?;
