@@ -34,7 +34,7 @@ const SPACE: &str = "simulated";
 /// Ranges split at the keys of generated commands, so draw the keys from a small set.
 ///
 /// # Panics
-/// A run fails if a generated value cannot be encoded.
+/// Running the simulation fails if a generated value cannot be encoded.
 ///
 /// # Examples
 /// ```

@@ -64,7 +64,7 @@ impl<T> Slots<T> {
     }
 }
 
-/// The result slots of a chunk of requests.
+/// Holds the results of several requests that were queued together, in one slot per request.
 pub struct Completion<T> {
     inner: Mutex<Slots<T>>,
     ready: Condvar,
@@ -224,7 +224,7 @@ pub trait AnyCompletion: Send + Sync + fmt::Debug {
     /// Resolves `count` slots from `first` on with an error.
     fn fail(&self, first: u32, count: u32, error: &RequestError);
 
-    /// The slot of the lookup that began last.
+    /// The result slot of the query whose lookup began most recently.
     fn last_begun(&self) -> Option<u32> {
         None
     }
@@ -234,7 +234,7 @@ pub trait AnyCompletion: Send + Sync + fmt::Debug {
         false
     }
 
-    /// The measurement of the requests, if they have one.
+    /// The timing record of the requests, if they count in the host's metrics.
     fn measurement(&self) -> Option<&Measured> {
         None
     }

@@ -26,14 +26,14 @@ use std::fmt;
 use std::sync::Arc;
 use table::Table;
 
-/// The most cursors of one group.
+/// The maximum number of change stream cursors in one group.
 pub const CURSORS_MAX: usize = 64;
 /// The longest cursor name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
-/// The largest lag bound, in bytes. A backlog of this size and the session table together fit in a snapshot's first
-/// section.
+/// The highest limit that can be set on a cursor's lag, in bytes. Unacknowledged changes of this size and the table of
+/// client sessions together fit in a snapshot's first section.
 pub const LAG_BYTES_LIMIT: u64 = 128 << 20;
-/// The most changes in one page.
+/// The maximum number of changes that one read of a change stream returns.
 pub const PAGE_CHANGES_MAX: usize = 4096;
 
 /// A position in a group's change stream. Positions increase, also across snapshot imports.
@@ -59,7 +59,7 @@ impl fmt::Display for StreamPosition {
     }
 }
 
-/// The state of a cursor.
+/// The state of a cursor: a consumer's named, replicated position in a group's change stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CursorInfo {
@@ -73,7 +73,7 @@ pub struct CursorInfo {
     pub lag_bytes: u64,
     /// The lag above which the cursor expires.
     pub lag_bytes_max: u64,
-    /// Whether the lag has exceeded its bound, so that the changes after `position` were discarded.
+    /// Whether the lag has exceeded `lag_bytes_max`, so that the changes after `position` were discarded.
     pub expired: bool,
     /// The children of the splits that the cursor has acknowledged. Each child inherited the cursor.
     pub children: Vec<GroupId>,
@@ -93,7 +93,7 @@ pub enum ChangeKind<C> {
     Split {
         /// The new group.
         child: GroupId,
-        /// The argument that the state machine was given.
+        /// The split's argument, which told the state machine what part of its state moves to the child.
         argument: Bytes,
     },
     /// The group was imported from a snapshot at this position's index. Changes of earlier epochs that came after that
@@ -128,7 +128,7 @@ pub struct Page {
     pub generation: StreamPosition,
 }
 
-/// An update of a cursor, replicated as a control entry.
+/// An update of a cursor, replicated as a log entry that Longboat applies itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Update {
     /// Creates the cursor at the entry's position. If the cursor exists, only its lag limit is updated. Only releases
@@ -162,7 +162,7 @@ pub enum Update {
     },
     /// Like [`Update::Delete`], unless the cursor has a later generation than the given value.
     DeleteGeneration(StreamPosition),
-    /// Discards the changes of a cursor that is still at this position, as if it had exceeded its bound.
+    /// Discards the changes of a cursor that is still at this position, as if its lag had exceeded its limit.
     Expire(StreamPosition),
 }
 
@@ -175,7 +175,8 @@ pub enum Refusal {
     TooMany,
     /// The position is beyond the end of the stream.
     Ahead,
-    /// The update names an earlier generation or fence.
+    /// The update is outdated: it names an earlier generation of the cursor, or an earlier fence of the cursor table
+    /// (see `Update::CreateOnce`).
     Stale,
     /// Changes after `after` are no longer available. The cursor's position is `resume`, or the cursor has expired.
     Gap {

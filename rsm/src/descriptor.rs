@@ -43,9 +43,10 @@ pub enum RangeState {
     Merging = 1,
     /// The group refuses requests while its left neighbour takes over its keys.
     Frozen = 2,
-    /// The group refuses requests until it knows that no other group has its keys.
+    /// The group refuses requests until it has verified that no other group owns its keys, as it must after a restore
+    /// or a recovery.
     Checking = 3,
-    /// Another group has taken over the keys. This group owns nothing, and is about to be deleted.
+    /// Another group has taken over the keys, as in a merge. This group owns nothing, and is about to be deleted.
     Retired = 4,
 }
 

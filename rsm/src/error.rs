@@ -8,7 +8,7 @@ use std::path::PathBuf;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stage {
-    /// Waiting for its group's worker.
+    /// Waiting in the queue of the step worker that runs its group.
     Queue,
     /// Waiting for a leader.
     NoLeader,
@@ -67,13 +67,13 @@ pub enum TransferError {
     /// A transfer to the given replica is already in progress.
     #[error("a leader transfer to replica {0} is already in progress")]
     Busy(ReplicaId),
-    /// The target's host is draining.
+    /// The target's host is draining: it is transferring its leaders to other hosts, and accepts no new ones.
     #[error(
         "the host of replica {0} is draining and takes no leaders; choose another target, or run `longboat drain --undo` there"
     )]
     Draining(ReplicaId),
-    /// The target's host has a slow, stalled or nearly full disk or a stalled worker, and accepts no leadership
-    /// transfers.
+    /// The target's host accepts no leadership transfers, because it is unhealthy. Either its disk is slow, stalled or
+    /// nearly full, or one of its worker threads is stalled.
     #[error(
         "the host of replica {0} is not fit and takes no leaders; choose another target, or run `longboat cluster health`"
     )]
@@ -164,7 +164,7 @@ pub enum RequestError {
     DiskFull {
         /// Free space on the log's file system.
         free_bytes: u64,
-        /// The configured reserve.
+        /// The space that the host is configured to keep free (`disk_reserve_bytes`).
         reserve_bytes: u64,
     },
     /// The encoded command exceeds the size limit.
@@ -301,8 +301,8 @@ pub enum RequestError {
     #[error("the command was already applied, but its cached result cannot be decoded: {0}")]
     ResultUnreadable(String),
     /// An earlier attempt applied the command to an on-disk state machine, but this replica does not have the output.
-    /// Either the replica has restarted since, or the group's cached outputs were at their limit. Do not send the
-    /// command again.
+    /// Either the replica has restarted since, or the outputs that the group caches for sessions had reached their size
+    /// limit. Do not send the command again.
     #[error("the command was already applied, but its output is no longer available")]
     OutputUnavailable,
     /// An on-disk state machine [refused](crate::DiskMachine::is_refused) an earlier attempt, and this replica does not
@@ -326,7 +326,8 @@ pub enum RequestError {
         /// The log store's error message.
         reason: String,
     },
-    /// The lease of a log pin expired. The pinned entries may have been compacted.
+    /// A log pin, which keeps log entries from being compacted for a limited time, has expired. The pinned entries may
+    /// have been compacted.
     #[error("the log pin expired; its entries may have been compacted")]
     PinExpired,
     /// The replica could not recover from its snapshot, and is waiting for an older snapshot or for the leader's
@@ -349,12 +350,12 @@ pub enum RequestError {
     /// changed.
     #[error("the request needs a finalized upgrade; {}", finalization_remedy(*.waiting_for))]
     NotFinalized {
-        /// The unreachable host that keeps a new cluster from finalizing. The cluster finalizes by itself once that
-        /// host is connected.
+        /// The unreachable host that keeps a new cluster from finalizing its feature level. The cluster finalizes by
+        /// itself once that host is connected.
         waiting_for: Option<HostId>,
     },
-    /// The replica was started while its host could not yet ask the catalog, and has since stopped. The text gives the
-    /// reason. The replica has stored nothing.
+    /// The replica was started while its host could not yet ask the catalog for permission to create it, and has since
+    /// stopped. The text gives the reason. The replica has stored nothing.
     #[error("the replica was not begun: {0}")]
     NotBegun(String),
 }

@@ -49,7 +49,8 @@ pub struct SplitChild {
     pub child: GroupId,
     /// The index of the split in the parent's log.
     pub index: Index,
-    /// A random number that the child has too, or zero if the split preceded feature level 3.
+    /// A random number that identifies the split, and that the child's lineage records too. Zero if the split preceded
+    /// feature level 3.
     pub nonce: u32,
 }
 
@@ -61,7 +62,8 @@ pub struct SplitParent {
     pub parent: GroupId,
     /// The index of the split in the parent's log.
     pub index: Index,
-    /// A random number that the parent has too, or zero if the split preceded feature level 3.
+    /// A random number that identifies the split, and that the parent's lineage records too. Zero if the split preceded
+    /// feature level 3.
     pub nonce: u32,
 }
 
@@ -119,7 +121,7 @@ impl Lineage {
         }
     }
 
-    /// Whether the lineage names no group and has no lease setting.
+    /// Whether the lineage names no group and records no duration for read leases.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }

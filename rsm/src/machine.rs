@@ -73,8 +73,8 @@ pub enum MachineError {
     #[error("the recovery is deferred: {0}")]
     RecoveryDeferred(String),
     /// For [`DiskMachine::recover`]: the snapshot precedes a split whose child is on this host. The replica requests a
-    /// newer snapshot. [`DiskMachine::apply_batch`] may also return this error for a first command that claims keys.
-    /// The text names the child.
+    /// newer snapshot. [`DiskMachine::apply_batch`] may also return this error for a group's first command, if that
+    /// command claims keys which such a child owns. The text names the child.
     #[error("the state is obsolete: {0}")]
     StateObsolete(String),
     /// Reading or writing a snapshot failed.
@@ -169,7 +169,8 @@ pub trait Lookups: Send + Sync {
         self.lookup_slice(reads, TimeSlice::UNLIMITED);
     }
 
-    /// Like [`Lookups::lookup`], but returns the batch if `slice` ends before all queries are answered.
+    /// Like [`Lookups::lookup`], but returns the batch of queries if the time slice `slice` ends before all of them are
+    /// answered.
     fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>>;
 }
 
@@ -196,18 +197,19 @@ pub trait DynMachine: Send {
         MachineKind::Exclusive
     }
 
-    /// Applies the entries of `run` that follow `after`, until `slice` ends. Returns the index of the last entry
-    /// applied. Results are buffered until [`DynMachine::deliver`], so that the caller can publish that index first.
+    /// Applies the log entries in `run` that follow the index `after`, until the time slice `slice` ends. Returns the
+    /// index of the last entry applied. Results are buffered until [`DynMachine::deliver`], so that the caller can
+    /// publish that index first.
     ///
     /// # Errors
     /// Stops at the first error. The commands before the error have been applied and have results.
     fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError>;
 
-    /// Delivers the results of the last slice, one slot per entry from the given slot on. With `None`, discards the
-    /// results.
+    /// Delivers the results of the last `apply_slice` call, one result slot per entry from the given slot on. With
+    /// `None`, discards the results.
     fn deliver(&mut self, _results: Option<(&dyn AnyCompletion, u32)>) {}
 
-    /// Applies all of `run` and delivers its results.
+    /// Applies all log entries in `run`, and delivers their results.
     fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
         let applied = self.apply_slice(run, run.first().prev(), TimeSlice::UNLIMITED);
         self.deliver(results);
@@ -217,7 +219,8 @@ pub trait DynMachine: Send {
     /// Answers queries while the caller holds the state machine's lock.
     fn lookup(&self, reads: Box<dyn AnyReads>);
 
-    /// Like [`DynMachine::lookup`], but returns the batch if `slice` ends before all queries are answered.
+    /// Like [`DynMachine::lookup`], but returns the batch of queries if the time slice `slice` ends before all of them
+    /// are answered.
     fn lookup_slice(&self, reads: Box<dyn AnyReads>, _slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
         self.lookup(reads);
         None
@@ -233,7 +236,8 @@ pub trait DynMachine: Send {
         Vec::new()
     }
 
-    /// Replaces the lineage and the tables with those from [`DynMachine::sessions`]. Fails if `bytes` is invalid.
+    /// Replaces the lineage, the session table and the cursors with those from [`DynMachine::sessions`]. Fails if
+    /// `bytes` is invalid.
     fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
         if bytes.is_empty() { Ok(()) } else { Err(MachineError::Sessions("sessions are not enabled".to_owned())) }
     }
@@ -333,7 +337,7 @@ pub trait DynMachine: Send {
     }
 
     /// The last durable command, if the storage reports that command and all later entries are commands. A metadata
-    /// snapshot at that index needs no sync, and has the current term, membership and tables.
+    /// snapshot at that index needs no sync, and has the current term, membership, session table and cursors.
     fn durable_command(&self) -> Option<Index> {
         None
     }

@@ -18,7 +18,8 @@ pub struct Measured {
     pub failures: Arc<FailureCounters>,
 }
 
-/// When a chunk of requests entered each stage. The times never decrease.
+/// When a chunk of requests (requests that were queued together) entered each stage of processing. The times never
+/// decrease.
 #[derive(Clone, Copy, Debug)]
 pub struct StageTimes {
     /// When the chunk's first request was submitted.
@@ -35,12 +36,13 @@ impl Measured {
         Self { submitted, started: AtomicU64::new(0), handed: AtomicU64::new(0), failures }
     }
 
-    /// Records that the requests have left the queue, in the round that began at `now`.
+    /// Records that the requests have left the queue, in the step worker's loop iteration that began at `now`.
     pub fn start(&self, now: Time) {
         self.started.store(now.0, Ordering::Relaxed);
     }
 
-    /// Records that the requests were queued for the state machine, in the round that began at `now`.
+    /// Records that the requests were queued for the state machine, in the step worker's loop iteration that began at
+    /// `now`.
     pub fn hand_over(&self, now: Time) {
         self.handed.store(now.0, Ordering::Relaxed);
     }

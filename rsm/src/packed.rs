@@ -10,9 +10,10 @@ use longboat_raft::run::RUN_PAYLOAD_BYTES_MAX;
 use longboat_raft::{EntryRef, PayloadCodec};
 use std::cell::RefCell;
 
-/// The maximum decompressed size of a payload, which is the capacity of a run.
+/// The maximum decompressed size of one log entry's payload. It equals the payload limit of a run of log entries
+/// (consecutive entries that are stored together).
 pub const UNPACKED_BYTES_MAX: usize = RUN_PAYLOAD_BYTES_MAX;
-/// Smaller payloads are not compressed, because the gain is negligible.
+/// Payloads of fewer bytes than this are not compressed, because the gain is negligible.
 pub const PACK_BYTES_MIN: usize = 64;
 /// The size of the length prefix.
 const LENGTH_BYTES: usize = 4;

@@ -138,7 +138,7 @@ pub trait AnyReads: Send + fmt::Debug {
     /// The completion that receives the answers, starting at slot 0.
     fn results(&self) -> Arc<dyn AnyCompletion>;
 
-    /// The measurement of the queries, if they have one.
+    /// The timing record of the queries, if they count in the host's metrics.
     fn measurement(&self) -> Option<&Measured> {
         None
     }

@@ -63,8 +63,8 @@ impl ClientSession {
         if self.is_noop() { Attempts::without_session() } else { Attempts::in_session() }
     }
 
-    /// Assigns a sequence number to a new command. Returns `None` while the window is full. The window spans 64
-    /// commands, starting at the oldest command that has not [ended](Self::end).
+    /// Assigns a sequence number to a new command. Returns `None` while the session's window of sequence numbers is
+    /// used up. The window spans 64 commands, starting at the oldest command that has not [ended](Self::end).
     pub fn begin(&mut self) -> Option<Series> {
         if !self.is_noop() && self.next - self.responded_to > SESSION_WINDOW as u64 {
             return None;

@@ -13,7 +13,7 @@ const STRIDE_MAX: u32 = 16;
 /// operation.
 const SLOW_STRIDE_NANOS: u64 = 100_000;
 
-/// A budget of time and operations (entries or queries). A single operation reads no clock.
+/// A budget of time and operations (entries or queries). If only one operation runs, the clock is never read.
 #[derive(Clone, Copy)]
 pub struct TimeSlice<'a> {
     clock: Option<&'a dyn Clock>,
@@ -28,7 +28,7 @@ pub struct TimeSlice<'a> {
 }
 
 impl<'a> TimeSlice<'a> {
-    /// A slice that admits any batch.
+    /// A time slice that never ends, however large the batch is.
     pub const UNLIMITED: Self = Self { clock: None, nanos: 0, times: None, stride: 1, unchecked: u32::MAX, left: 0 };
 
     /// A slice that ends `nanos` after its first operation begins, or after `operations_max` operations.

@@ -142,7 +142,7 @@ pub enum SplitError {
     /// Fewer than a majority of the voters' hosts answered. The value is a host that did not answer.
     #[error("a majority of the voters must be reachable, and host {0} is not")]
     Unreachable(HostId),
-    /// The cluster's catalog, which decides the child's ID, has no quorum.
+    /// The cluster's catalog, which must reserve the child's ID, has no quorum.
     #[error("the cluster's catalog is unavailable: {0}; see `longboat cluster health`")]
     CatalogUnavailable(String),
 }

@@ -44,7 +44,7 @@ impl Entry {
 
 impl Version {
     /// The `version` and `created` of a key that the reading transaction has written itself. In a backup, this value
-    /// also stands for a committed write that had no version yet.
+    /// also stands for a write that was committed, but had not been assigned its version when the backup was taken.
     pub const UNCOMMITTED: Self = Self(u128::MAX);
 
     pub(crate) fn of(position: Position) -> Self {

@@ -29,7 +29,7 @@ pub enum ErrorKind {
     LeaseLost,
     /// A key, a value or a transaction exceeds a [limit](crate::limits).
     TooLarge,
-    /// An argument is invalid, or the key space has no transactions.
+    /// An argument is invalid, or the key space is not transactional.
     Invalid,
     /// The deadline passed.
     Timeout,

@@ -120,7 +120,8 @@ impl Connection {
         self.0.client.clients().client::<S, S>(name).map_err(invalid)
     }
 
-    /// Like [`NodeHost::cursor`](crate::NodeHost::cursor), for a group whose type is served to clients.
+    /// Like [`NodeHost::cursor`](crate::NodeHost::cursor), for a group whose hosts have called `serve_clients` for its
+    /// state machine type.
     ///
     /// # Errors
     /// [`StreamError::InvalidName`] unless the name has 1 to 64 ASCII letters, digits, dots, hyphens and underscores.
@@ -138,8 +139,8 @@ impl Connection {
         self.0.roster.connections()
     }
 
-    /// Returns whether the connection reaches enough hosts to serve requests: more than half of the hosts, or one of
-    /// two. The call does not block, so it suits a readiness probe.
+    /// Returns whether the connection reaches enough hosts to serve requests: more than half of the hosts, or one host
+    /// in a cluster of two. The call does not block, so it suits a readiness probe.
     ///
     /// A host that is paused or cut off from the client stops counting within a few seconds, even without requests.
     pub fn is_ready(&self) -> bool {

@@ -45,7 +45,8 @@ pub(crate) struct Welcome {
     identity: Identity,
 }
 
-/// The cluster and the timeline that a host serves.
+/// Identifies the cluster that a host serves, and its *timeline*: the history of the cluster's data since its last
+/// offline restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The cluster's ID, or `None` if the cluster has no catalog.

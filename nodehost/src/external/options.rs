@@ -67,7 +67,7 @@ impl ConnectOptions {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// An endpoint is not an address, or there are none or too many.
+    /// An endpoint is not a valid address, or the list of endpoints is empty or too long.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// A TLS file is unreadable, or the certificate has expired, lacks the role or is not from the CA.

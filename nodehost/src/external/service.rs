@@ -64,7 +64,8 @@ pub(crate) enum Refusal {
 }
 
 impl Identity {
-    /// Returns the cluster and the timeline that a host serves, or `None` if the host accepts no clients.
+    /// Returns the IDs of a host's cluster and of its timeline (the history of its data since the last offline
+    /// restore), or `None` if the host accepts no clients.
     pub fn of(node: &Node) -> Option<Self> {
         identity(node).ok()
     }

@@ -31,7 +31,7 @@ impl ClusterView {
         Self { expected, ..Self::default() }
     }
 
-    /// Asks `host` for its listing. The view stays unchanged if the host does not answer.
+    /// Asks `host` for its list of the cluster's hosts. The view stays unchanged if the host does not answer.
     ///
     /// # Errors
     /// As [`ClusterView::bind`].
@@ -48,7 +48,8 @@ impl ClusterView {
         Ok(())
     }
 
-    /// Records the cluster and the timeline that a host serves.
+    /// Records which cluster a host serves, and on which timeline (the history of its data since the last offline
+    /// restore).
     ///
     /// # Errors
     /// Says why the client must not use that host.
@@ -58,17 +59,17 @@ impl ClusterView {
         identity.bind(other).map(|()| *bound = Some(identity))
     }
 
-    /// Whether any host has sent its listing.
+    /// Whether any host has sent its list of the cluster's hosts.
     pub fn has_listing(&self) -> bool {
         !self.listings.read().is_empty()
     }
 
-    /// The hosts of the latest listings.
+    /// The hosts that appear in the most recently received lists of the cluster's hosts.
     pub fn hosts(&self) -> BTreeSet<HostId> {
         self.listings.read().iter().flat_map(|listing| listing.hosts.keys().copied()).collect()
     }
 
-    /// The highest finalized feature level in the latest listings.
+    /// The highest finalized feature level that was reported with the most recently received lists of hosts.
     pub fn finalized_level(&self) -> u32 {
         self.listings.read().iter().map(|listing| listing.finalized_level).max().unwrap_or(0)
     }

@@ -48,13 +48,13 @@ impl Replica {
     /// Compacts the local log up to and including `through`, and resolves when the space has been freed.
     ///
     /// With `None`, compacts to the latest snapshot minus
-    /// [`compaction_overhead`](crate::GroupConfig::compaction_overhead), or to that snapshot while the host is below
-    /// its disk reserve. Entries that a pin or an older retained snapshot needs are compacted once they are no longer
-    /// needed.
+    /// [`compaction_overhead`](crate::GroupConfig::compaction_overhead), or to that snapshot while the host has less
+    /// free disk space than `disk_reserve_bytes`. Entries that a pin or an older retained snapshot needs are compacted
+    /// once they are no longer needed.
     ///
-    /// All groups of a host share their files. A journal segment stays while it is being written or at least a quarter
-    /// of it is live, and RocksDB rewrites a file once about a sixteenth of it is garbage. If another group's
-    /// uncommitted entries keep a segment in use, that segment is freed in the background.
+    /// All groups of a host share their files. A journal file (a *segment*) is kept while it is being written, or while
+    /// at least a quarter of its data is still needed. RocksDB rewrites a file once about a sixteenth of it is garbage.
+    /// If another group's uncommitted entries keep a segment in use, that segment is freed in the background.
     ///
     /// # Errors
     /// Resolves to [`RequestError::SnapshotRefused`] if the latest snapshot does not cover `through`. See also

@@ -234,9 +234,9 @@ impl Replica {
     /// Resolves when the change is in effect locally, including the automatic exit from a joint configuration. Only one
     /// change can be in progress at a time.
     ///
-    /// The host of a new or future voter must be a [peer](crate::NodeHost::set_peer_address) of this host and of the
-    /// leader's host. No host may get a second member of the group, unless its first member is fenced or is being
-    /// replaced.
+    /// The host of a new voter, or of a member that is to be promoted, must be a
+    /// [peer](crate::NodeHost::set_peer_address) of this host and of the leader's host. No host may get a second member
+    /// of the group, unless its first member is fenced or is being replaced.
     ///
     /// A new voter counts towards the quorum at once, so prefer `ConfigChange::add_and_promote`, which lets it catch up
     /// first. The new member's host need not be running. A member on a host that has lost its data directory cannot be
@@ -320,10 +320,10 @@ impl Replica {
     /// other hosts.
     ///
     /// A command from the removed replica is not applied if it reaches the leader after the removal. An earlier command
-    /// normally gets its result. But that command fails with `Removed`, and may have been applied, in two cases: the
-    /// removed replica misses its last entries, as after a change of leader, or its state machine is more than 20 s
-    /// behind. A `Client` avoids both cases by sending commands to the leader while the local follower is being
-    /// replaced.
+    /// normally gets its result. But in two cases that command fails with `Removed`, and may have been applied. In the
+    /// first, the removed replica never receives the last log entries before its removal, as can happen after a change
+    /// of leader. In the second, its state machine is more than 20 s behind. A `Client` avoids both cases by sending
+    /// commands to the leader while the local follower is being replaced.
     ///
     /// # Errors
     /// See [`Replica::change_membership`].

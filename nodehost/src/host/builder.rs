@@ -112,7 +112,8 @@ impl NodeHostBuilder {
     /// stop, as the clock of a paused virtual machine can. After a failure, a new leader waits for `duration` before it
     /// serves any request.
     ///
-    /// `covers` is called when a replica starts, and must not block. Leases begin once the upgrade is finalized.
+    /// `covers` is called when a replica starts, and must not block. In a cluster that is being upgraded, leases begin
+    /// only once the upgrade is finalized.
     ///
     /// A read on a follower still asks the leader. A leader transfer does not wait for `duration`. The catalog group
     /// never uses leases. You can safely add or remove the setting in an existing cluster.
@@ -144,8 +145,8 @@ impl NodeHostBuilder {
     /// Otherwise `open` fails with [`StoreError::StorageMismatch`](crate::StoreError::StorageMismatch). The back end's
     /// own files belong outside the data directory, or in its subdirectory `backend`.
     ///
-    /// Journal segments with much live data stay on the file system, and the back end stores references to them instead
-    /// of copies of their entries.
+    /// Journal files in which much of the data is still needed stay on the file system, and the back end stores
+    /// references to them instead of copies of their entries.
     ///
     /// # Examples
     ///

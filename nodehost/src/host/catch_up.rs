@@ -72,8 +72,8 @@ impl NodeHost {
     /// A replica that has caught up is still reported as caught up if it later lags or loses its leader.
     ///
     /// After a restart, the result stays `false` until the host has the [managed](crate::Factory) replicas that it
-    /// gained while it was down, such as the children of splits. If the factory of such a member is missing, the member
-    /// makes the result `false` only while the peers show that the member is needed.
+    /// gained while it was down, such as the children of splits. If this host lacks the factory of such a replica, the
+    /// replica makes the result `false` only while the host's peers show that the replica is needed.
     ///
     /// Poll this method: a replica of an idle group may have to ask its leader, and only a later call sees the answer.
     ///
@@ -81,7 +81,8 @@ impl NodeHost {
     /// in one call, because the host may report that it has caught up between two start calls.
     ///
     /// A member whose data is lost does not affect the result, because its host must run before the member can be
-    /// repaired. So only `drain` and the cluster's health show whether the groups can spare another host.
+    /// repaired. So only `drain` and the cluster's health check show whether the groups would keep their quorums if
+    /// another host stopped.
     pub fn is_caught_up(&self) -> bool {
         let (catch_up, counters) = (&self.inner.catch_up, &self.inner.shared.counters);
         let starts = catch_up.starts_ended.load(Ordering::SeqCst);

@@ -29,7 +29,8 @@ pub struct KnownHost {
     /// The host's ID.
     #[serde(with = "crate::config::ids_serde::host")]
     pub host: HostId,
-    /// The address in use. `None` for a retired host, and for a host that only a custom transport knows.
+    /// The address in use. `None` for a host that was removed with `retire_host`, and for a host that only a custom
+    /// transport knows.
     pub address: Option<Address>,
     /// Where `address` comes from.
     pub source: Option<AddressSource>,
@@ -275,7 +276,8 @@ impl NodeHost {
     /// Replaces the [metadata](DiscoveryOptions::metadata) that this host gossips, until it restarts.
     ///
     /// # Errors
-    /// Fails if gossip is off, the metadata exceeds its limits, or this host is retired or closed.
+    /// Fails if gossip is off, the metadata exceeds its limits, or this host is closed or was removed with
+    /// `retire_host`.
     pub fn set_host_metadata(&self, metadata: BTreeMap<String, String>) -> Result<(), DiscoveryError> {
         self.starter().ok_or(DiscoveryError::Closed)?;
         self.gossip()?.set_metadata(metadata)
@@ -289,7 +291,7 @@ impl NodeHost {
     ///
     /// # Errors
     /// Fails if gossip is off, or `host` is unknown, is this host, or is a member of a group that runs here. Also fails
-    /// if the table cannot be written.
+    /// if the table of known hosts cannot be written to disk.
     pub fn retire_host(&self, host: HostId) -> Result<(), DiscoveryError> {
         let _directory_lock = self.starter().ok_or(DiscoveryError::Closed)?;
         if host == self.inner.shared.config.host || self.inner.shared.peers.sharing().contains(&host) {
@@ -305,7 +307,8 @@ impl NodeHost {
     /// called host, and gossip then spreads the change.
     ///
     /// # Errors
-    /// Fails if gossip is off, `host` is retired, `store` has not claimed its ID, or the table cannot be written.
+    /// Fails if gossip is off, `host` was removed with `retire_host`, no process with `store` has claimed the ID
+    /// `host`, or the table of known hosts cannot be written to disk.
     pub fn approve_store(&self, host: HostId, store: StoreId) -> Result<(), DiscoveryError> {
         let _directory_lock = self.starter().ok_or(DiscoveryError::Closed)?;
         self.gossip()?.approve_store(host, store)

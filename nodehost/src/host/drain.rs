@@ -34,9 +34,9 @@ pub struct DrainReport {
     /// The groups that this host still leads, sorted. They will hold an election when this host stops.
     #[serde(serialize_with = "group_ids")]
     pub remaining: Vec<GroupId>,
-    /// The groups that have no quorum without this host, sorted. A voter does not count if it lags, is stopped,
-    /// fenced or not started yet, or if its host is [unfit](crate::HostHealth::Unfit), draining or cut off from
-    /// the other voters.
+    /// The groups that have no quorum without this host, sorted. A voter does not count towards the quorum if it is
+    /// lagging, stopped, fenced or not started yet. Nor does it count if its host is [unfit](crate::HostHealth::Unfit),
+    /// draining or cut off from the other voters.
     #[serde(serialize_with = "group_ids")]
     pub quorum_at_risk: Vec<GroupId>,
     /// The problems that would keep the host from starting again, now or soon, with their remedies: missing files, TLS
@@ -78,8 +78,9 @@ impl NodeHost {
     /// for a successor whose host is down or draining. The call stops waiting for lagging voters once none has advanced
     /// for 3 seconds. If all hosts drain, the leaders stay where they are.
     ///
-    /// A replica on a draining host campaigns two election timeouts late, unless a candidate has an older log or the
-    /// replica's leader is no longer a voter. If the replica wins, it transfers the leadership again.
+    /// A replica on a draining host delays its campaign by two election timeouts. There is no such delay if another
+    /// candidate's log is less up to date than the replica's, or if the replica's leader is no longer a voter. If the
+    /// replica wins, it transfers the leadership again.
     ///
     /// # Errors
     /// Fails if the host is closing or has failed, or if a step worker is blocked for 10 seconds beyond `timeout`.

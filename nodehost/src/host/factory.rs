@@ -20,8 +20,8 @@ type PerReplica<T> = Arc<dyn Fn(GroupId, ReplicaId) -> Result<T, MachineError> +
 ///
 /// The host restarts the factory's replicas when it opens, and deletes their data when they are removed. The factory's
 /// closures run on the host's snapshot threads, or during `open`, which restarts up to 16 on-disk replicas at once. The
-/// closures must not wait for a placement operation. A panic in a closure counts as an error. Closing the host drops
-/// the closures, after the state machines.
+/// closures must not wait for an operation that creates, moves or deletes replicas. A panic in a closure counts as an
+/// error. Closing the host drops the closures, after the state machines.
 ///
 /// A replica that a factory started or adopts is *managed*. If a managed replica fails to restart, the host logs the
 /// failure. `resume_managed` retries the start, and returns any failure. A member that you add with `add_voter` or
@@ -115,7 +115,7 @@ impl Factory {
     /// needs the version on every host that has this factory or one of the factory's groups. From then on, a host with
     /// a lower version does not open.
     ///
-    /// Commands are not checked once `version` is finalized. A host without the factory must call
+    /// Once `version` is finalized, commands are no longer checked with `needs`. A host without the factory must call
     /// `Client::declare_version`. That declaration also applies to the first command of each group that the host
     /// creates.
     ///
@@ -123,9 +123,9 @@ impl Factory {
     /// host before you use a new encoding. Do not change a group's factory in a build that also adds commands, because
     /// a host without factories cannot see that change.
     ///
-    /// A host that has a lower version and starts on an empty data directory fails when it meets another host. A build
-    /// without the factory still opens. So do not roll back to a build that starts the groups by hand or through
-    /// another factory.
+    /// A host that has a lower version and starts on an empty data directory fails when it first contacts another host.
+    /// A build without the factory still opens. So do not roll back to a build that starts the groups by hand or
+    /// through another factory.
     pub fn version<C: Codec>(self, version: u32, needs: impl Fn(&C) -> u32 + Send + Sync + 'static) -> Self {
         let of_command =
             move |payload: &[u8]| C::decode(Payload::borrowed(payload)).map_or(FIRST_VERSION, |it| needs(&it));

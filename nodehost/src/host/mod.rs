@@ -397,15 +397,15 @@ impl NodeHost {
     /// Starts a replica with the empty state machine that `machine` returns. Blocks while the replica's log is read.
     ///
     /// A host that lacks the replica creates it only if the cluster's catalog agrees. The call waits up to 30 seconds
-    /// for the catalog. The call is therefore safe at every start: it fails with [`StartError::NotFounded`] on a host
-    /// without a cluster, and with [`StartError::SeatTaken`] on a host that has lost its data directory. Keep such a
-    /// host running, so that it can be repaired. Restarting a stored replica does not need the catalog, and neither
-    /// does [`ReplicaStart::Join`].
+    /// for the catalog. The call is therefore safe at every start of the host: it fails with [`StartError::NotFounded`]
+    /// on a host without a cluster, and with [`StartError::SeatTaken`] on a host that has lost its data directory. Keep
+    /// such a host running, so that it can be repaired. Restarting a stored replica does not need the catalog, and
+    /// neither does [`ReplicaStart::Join`].
     ///
-    /// The call does not wait for the catalog inside a state machine, or on an empty host that is not
-    /// [strict](crate::ClusterOptions::strict). The new replica then stores nothing until the catalog has agreed, and
-    /// its requests wait as they do for a leader. If the catalog refuses, the replica stops, the host logs an error,
-    /// and requests fail with [`RequestError::NotBegun`].
+    /// The call does not wait for the catalog if it is made from inside a state machine, or on an empty host that is
+    /// not [strict](crate::ClusterOptions::strict). The new replica then stores nothing until the catalog has agreed,
+    /// and its requests wait as if the group had no leader. If the catalog refuses, the replica stops, the host logs an
+    /// error, and requests fail with [`RequestError::NotBegun`].
     ///
     /// If the group's replica is stopping, every call that starts replicas first waits up to 30 seconds for it to stop.
     /// A call from a state machine's `apply` cannot wait, and returns [`StartError::AlreadyStarted`] instead.
@@ -683,7 +683,7 @@ impl NodeHost {
     /// New requests are rejected. Leaders move to replicas that can take over at once, for at most
     /// [`close_drain_ms`](crate::LeadershipOptions::close_drain_ms). In-flight requests have until `deadline` to
     /// complete, and then fail. A client's request fails at once if it still has to find its group, register a session
-    /// or retry. The host then seals its log and joins its threads.
+    /// or retry. The host then closes its log and joins its threads.
     ///
     /// Only the first call shuts the host down. Later calls wait for the first call until their own `deadline`. A later
     /// call from a state machine, a factory or a listener does not wait.
@@ -691,14 +691,15 @@ impl NodeHost {
     /// After a clean shutdown, the data directory and listen address can be reused immediately, and the state machines
     /// and [factories](crate::Factory) have been dropped, whichever handles remain.
     ///
-    /// The host does not wait for a successor that is down or draining, and waits only about 70 ms for a successor that
-    /// lags. With more than about 3,000 leaders per step worker, call `drain` first or raise `close_drain_ms`. Replies
-    /// to other hosts get a second to arrive, and a write that needs longer fails with `may_have_applied`.
+    /// When it transfers a leadership, the host does not wait for a target replica that is down or draining, and waits
+    /// only about 70 ms for a target that lags. With more than about 3,000 leaders per step worker, call `drain` first
+    /// or raise `close_drain_ms`. Replies to other hosts get a second to arrive, and a write that needs longer fails
+    /// with `may_have_applied`.
     ///
     /// # Errors
-    /// Fails if the log cannot be sealed, or if a host thread or a concurrent call does not finish in time. The host is
-    /// closed regardless, but that thread or call may hold the data directory lock until it finishes. Also fails with
-    /// [`CloseError::MachineCloseFailed`] if a state machine could not be closed.
+    /// Fails if the log cannot be closed cleanly, or if a host thread or a concurrent call does not finish in time. The
+    /// host is closed regardless, but that thread or call may hold the data directory lock until it finishes. Also
+    /// fails with [`CloseError::MachineCloseFailed`] if a state machine could not be closed.
     pub fn close(&self, deadline: Duration) -> Result<(), CloseError> {
         self.inner.close(deadline)
     }
@@ -708,7 +709,7 @@ impl NodeHost {
     /// The connections close first, so no leader moves and no peer is notified. In-flight requests fail. The threads
     /// are then joined as in [`close`](Self::close), and the data directory can be reopened.
     ///
-    /// The host still seals its log, so an abort does not imitate a power loss.
+    /// The host still closes its log cleanly, so an abort does not imitate a power loss.
     ///
     /// # Errors
     /// See [`close`](Self::close).

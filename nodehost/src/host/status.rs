@@ -15,7 +15,7 @@ impl NodeHost {
     /// Returns one row for each replica on this host, sorted by group ID, including stopped, failed and quarantined
     /// replicas. The call wakes no quiesced group.
     ///
-    /// Blocks while the step workers summarize their replicas, 1,024 per round, so the rows are not from one instant.
+    /// Blocks while the step workers summarize their replicas, 1,024 at a time, so the rows are not from one instant.
     /// If a worker does not answer for 5 seconds, its replicas have [`Problem::WorkerStalled`](crate::Problem) and only
     /// the fields that [`Replica::info`] also has. A call from a state machine's `apply` cannot wait for workers, and
     /// gets only those fields for every running replica.
@@ -36,9 +36,9 @@ impl Replica {
     /// Resolves to this replica's status: its role and indexes, the progress of each follower if it leads, and a
     /// diagnosis with a cause and a remedy for each problem.
     ///
-    /// The replica's step worker answers from local state in its next round. The call needs no quorum, sends no message
-    /// and does not wake a quiesced group. After the replica has stopped, the call resolves at once and reports any
-    /// failure.
+    /// The replica's step worker answers from local state, in the next iteration of its loop. The call needs no quorum,
+    /// sends no message and does not wake a quiesced group. After the replica has stopped, the call resolves at once
+    /// and reports any failure.
     ///
     /// # Errors
     /// Returns [`RequestError::Busy`] if 1,024 admin requests are queued. Resolves to [`RequestError::Stopped`] if the

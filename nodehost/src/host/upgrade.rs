@@ -41,7 +41,7 @@ impl NodeHost {
         self.inner.transport.finalized_level()
     }
 
-    /// Succeeds on every open host, because splits and cursors need no finalization.
+    /// Succeeds on every open host, because splits and change stream cursors work without a finalized upgrade.
     ///
     /// # Errors
     /// Returns [`RequestError::Stopped`] if the host is closed.

@@ -73,16 +73,16 @@ pub struct StoreInfo {
     /// The feature level below which builds refuse the store. If the store has an earlier format, this field is the
     /// level that the store gets when a host opens it.
     pub finalized_level: u32,
-    /// The last journal record that has been checkpointed.
+    /// The last journal record that has been checkpointed, which means recorded in the log store's database.
     pub checkpoint_record: u64,
     /// The last complete journal record.
     pub last_record: u64,
     /// Whether an incomplete write follows `last_record`. Such a write is normal after a crash, and was never
     /// acknowledged.
     pub torn_tail: bool,
-    /// The number of journal segments in use.
+    /// The number of journal files (*segments*) in use.
     pub segments: u64,
-    /// The number of checkpointed segments that are kept for their entries.
+    /// The number of checkpointed segments that are kept because they hold log entries which are still needed.
     pub archived_segments: u64,
 }
 
@@ -96,7 +96,7 @@ pub struct StoredGroup {
     pub replica: Option<ReplicaId>,
     /// Whether the replica was removed. Only its ID is then known.
     pub removed: bool,
-    /// The corrupt journal record, if the replica is quarantined. Only the replica's ID is then known.
+    /// The number of the corrupt journal record, if the replica is quarantined. Only the replica's ID is then known.
     pub quarantined: Option<u64>,
     /// The group's epoch.
     pub epoch: GroupEpoch,
@@ -112,7 +112,8 @@ pub struct StoredGroup {
     pub last_index: Index,
     /// The index of the latest snapshot, or 0 if there is none.
     pub snapshot_index: Index,
-    /// The members at the snapshot, or else the initial members. Later changes are in the log.
+    /// The members as of the latest snapshot, or the initial members if there is no snapshot. Later changes are in the
+    /// log.
     pub members: Vec<MemberInfo>,
 }
 
@@ -226,8 +227,8 @@ impl StoreReader {
     }
 
     /// Returns the indexes that [`DiskMachine::open`](crate::DiskMachine::open) can return if the replica's storage is
-    /// intact. The range starts at the last command that the replica's snapshot cannot restore, and ends at the end of
-    /// the replica's log.
+    /// intact. These indexes start at the last command that the replica's snapshot cannot restore, and ends at the end
+    /// of the replica's log.
     ///
     /// Returns `None` if the replica is quarantined, does not [need its storage](Self::needs_own_storage), or awaits a
     /// snapshot that replaces the storage. Note that a split in place creates a child's storage before the child has a

@@ -22,7 +22,8 @@ pub struct CommandBatch<C> {
     command: PhantomData<fn() -> C>,
 }
 
-/// The error returned when commands could not be a batch in a real log.
+/// The reason why a `CommandBatch` cannot be created: the given commands and indexes do not form a valid batch of log
+/// entries.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BatchError {

@@ -33,10 +33,10 @@ type QueryGenerator<S> = Arc<dyn Fn(&mut Random) -> <S as Machine>::Query + Send
 /// a replica must agree with the reference on outputs, on the answers to generated queries and, if implemented, on
 /// `state_hash`. The hosts run the production engine on the calling thread, so a seed replays exactly.
 ///
-/// A seed takes a snapshot every 5 to 40 entries, and crashes hosts at writes inside `apply_batch`, `sync`, `recover`
-/// and `open`. Two queries that both fail count as equal. A real directory is copied at each crash, which undoes the
-/// writes of `Drop` and `close_state_machine`. A state machine with attached snapshot files must keep them in its
-/// `Storage`.
+/// The run of each seed takes a snapshot every 5 to 40 entries, and crashes hosts at writes inside `apply_batch`,
+/// `sync`, `recover` and `open`. Two queries that both fail count as equal. A real directory is copied at each crash,
+/// which undoes the writes of `Drop` and `close_state_machine`. A state machine with attached snapshot files must keep
+/// them in its `Storage`.
 ///
 /// # Examples
 /// ```
@@ -135,8 +135,9 @@ where
         Self { first_command: Some(encoded.freeze()), ..self }
     }
 
-    /// Also proposes splits with generated arguments, until a seed has five groups. Commands then go to random groups,
-    /// and each child is compared with a reference of its own. Panics without a [factory](Self::with_factory).
+    /// Also proposes splits with generated arguments, until the run of a seed has five groups. Commands then go to
+    /// random groups, and each child is compared with a reference of its own. Panics without a
+    /// [factory](Self::with_factory).
     #[track_caller]
     pub fn splits(self, argument: impl Fn(&mut Random) -> Vec<u8> + 'static) -> Self {
         assert!(self.has_factory, "splits need a factory: use Simulation::with_factory");
@@ -227,7 +228,7 @@ pub struct Report {
     pub recoveries: u64,
     /// The number of times that an on-disk state machine opened storage which already contained applied commands.
     pub reopens: u64,
-    /// Answers that matched the reference. Queries that fail on both sides do not count.
+    /// Answers that matched the reference. Queries that fail on both the replica and the reference do not count.
     pub answers: u64,
     /// Splits that were accepted.
     pub splits: u64,

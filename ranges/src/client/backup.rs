@@ -57,9 +57,15 @@ impl BackupRows {
     /// finished, but may lack ranges outside the span.
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownKeySpace`] if a complete backup has no such key space. [`ErrorKind::Failed`] if the backup
-    /// cannot be read, or if some key of the span is in no export, in two exports, or in an export whose range did not
-    /// serve.
+    /// Fails with [`ErrorKind::UnknownKeySpace`] if the backup is complete and has no such key space.
+    ///
+    /// Fails with [`ErrorKind::Failed`] in each of these cases:
+    ///
+    /// - The backup cannot be read.
+    /// - No export in the backup covers some key of the span.
+    /// - Two exports cover the same key of the span.
+    /// - A range that overlaps the span was refusing requests when it was exported, because it was being merged into
+    ///   its neighbour or was verifying that it owns its keys. Another range may have had newer rows for those keys.
     pub fn open(backup: impl AsRef<Path>, space: &str, span: impl Into<Span>) -> Result<Self> {
         Self::open_checked(backup.as_ref(), space, &span.into(), None)
     }

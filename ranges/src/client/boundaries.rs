@@ -63,9 +63,11 @@ impl<M: RangeMachine> Ranges<M> {
     /// nothing if no range starts at `key`. Requests for the right range's keys wait for a few round trips.
     ///
     /// The call fails with [`ErrorKind::TooLarge`] if the two ranges together exceed
-    /// [`MERGE_BYTES_MAX`](crate::MERGE_BYTES_MAX). It fails with [`ErrorKind::Invalid`] if `key` is a
-    /// [fixed](Ranges::release_boundary) boundary or an end of a watch's span, or if the left range has fewer replicas
-    /// than the right range.
+    /// [`MERGE_BYTES_MAX`](crate::MERGE_BYTES_MAX). It fails with [`ErrorKind::Invalid`] in each of these cases:
+    ///
+    /// - `key` is a [fixed](Ranges::release_boundary) boundary.
+    /// - `key` is the start or the end of a watch's span.
+    /// - The left range has fewer replicas than the right range.
     ///
     /// The merge waits for a running backup. It also waits until every watch has acknowledged the right range's
     /// changes, which requires a pause in the writes to that range.
@@ -85,8 +87,8 @@ impl<M: RangeMachine> Ranges<M> {
         })
     }
 
-    /// Lists the ranges that overlap `span`, in order. Each range confirms its own entry, so each of them needs a
-    /// quorum.
+    /// Lists the ranges that overlap `span`, in order. The call asks each range to confirm its item in the list, so
+    /// each of them needs a quorum.
     pub fn list(&self, span: impl Into<Span>) -> Call<Vec<RangeInfo>> {
         let (span, this) = (span.into(), self.clone());
         self.call(Access::Read, async move {

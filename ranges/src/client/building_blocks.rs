@@ -11,10 +11,11 @@ use crate::model::span::Span;
 use std::time::Duration;
 
 impl<M: RangeMachine> Ranges<M> {
-    /// Returns the span of the range that probably has `key`. The call sends nothing if the route is cached.
+    /// Returns the span of the range that probably has `key`. The call sends nothing if the range of `key` is already
+    /// in the routing cache.
     ///
     /// The span is a hint. If the range has split, a request fails with
-    /// [`ErrorKind::CrossesRanges`](crate::ErrorKind::CrossesRanges), and the next hint is newer.
+    /// [`ErrorKind::CrossesRanges`](crate::ErrorKind::CrossesRanges), and this method then returns a more recent span.
     ///
     /// # Errors
     /// Fails if no host reports a range for the key within the timeout.

@@ -50,8 +50,8 @@ type RangeMessages<M> = Messages<Entry<M>, Postcard<Reply>, Postcard<Query>, Pos
 /// [external client](Ranges::connect).
 ///
 /// A handle finds the range of each request, follows splits, merges and moves, and retries while a retry is safe.
-/// Handles are cheap, share their host's routes, and do not keep the host open. A call that starts after another call
-/// has succeeded takes effect after that call.
+/// Handles are cheap, share their host's cache of which range owns which keys, and do not keep the host open. A call
+/// that starts after another call has succeeded takes effect after that call.
 pub struct Ranges<M: RangeMachine> {
     pub(crate) router: Arc<Router>,
     pub(crate) client: Client<RangeMessages<M>>,
@@ -63,8 +63,8 @@ impl<M: RangeMachine> Ranges<M> {
     /// Like [`Ranges::new`], for a process that is not a host. The handle does not keep the connection open.
     ///
     /// Writes, reads, batches, scans, subscriptions and watches go straight to the ranges. The handle delegates splits,
-    /// merges and the creation of the key space to a host that has the key space and reaches the catalog. Only
-    /// [`Ranges::fill_gaps`] is refused.
+    /// merges and the creation of the key space to a host that is configured with the key space and can reach the
+    /// catalog. Only [`Ranges::fill_gaps`] is refused.
     ///
     /// # Errors
     /// Fails if `name` is invalid, or if this connection already uses `name` with another Rust type of the same machine

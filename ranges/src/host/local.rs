@@ -22,8 +22,8 @@ pub struct LedRange {
 }
 
 impl LocalRanges {
-    /// Lists the serving ranges that this host leads, from memory. After an election, two hosts may briefly list the
-    /// same range.
+    /// Lists the ranges that this host leads and that currently serve requests. The call reads only the host's memory.
+    /// After an election, two hosts may briefly list the same range.
     pub fn led(&self) -> Vec<LedRange> {
         let led = |group| {
             let replica = self.0.replica(group)?;

@@ -18,14 +18,14 @@ impl RangeStore {
     ///
     /// The host has the key spaces of this store, and a [`Kv`](crate::Kv) for each other name in the file's
     /// `ranges.plain_key_spaces`. It creates the missing key spaces in the background, once the cluster is founded and
-    /// has a host for each replica. A key space gets three replicas, unless the cluster's policy has another number. On
-    /// a lone host on loopback, a key space gets one replica.
+    /// has a host for each replica. A key space gets three replicas, unless the cluster's policy sets another number.
+    /// On a host that has no peers and listens on loopback, a key space gets one replica.
     ///
     /// A `[group]` table in the file replaces the settings of [`group_config`](Self::group_config).
     ///
     /// # Errors
-    /// See [`NodeHostBuilder::open`](longboat::NodeHostBuilder::open). Also fails if the data directory has a key space
-    /// that this host lacks.
+    /// See [`NodeHostBuilder::open`](longboat::NodeHostBuilder::open). Also fails if the data directory has replicas of
+    /// a key space that this host is not configured with.
     pub fn open(mut self, mut file: ConfigFile) -> Result<NodeHost, OpenError> {
         let default = GroupConfig::default();
         if file.group != default {
@@ -56,8 +56,8 @@ impl RangeStore {
         self.open_alone(data_dir.into(), None)
     }
 
-    /// Like [`open_dev`](Self::open_dev), with an endpoint for front ends and `longboat kv`. The endpoint has no TLS,
-    /// so every user of the machine can read and change the data.
+    /// Like [`open_dev`](Self::open_dev), with an endpoint for external clients and `longboat kv`. The endpoint has no
+    /// TLS, so every user of the machine can read and change the data.
     ///
     /// # Errors
     /// See [`open_dev`](Self::open_dev). Also fails if `endpoint` is not a loopback address, or is in use.

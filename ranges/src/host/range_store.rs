@@ -156,8 +156,8 @@ impl RangeStore {
     /// `partition`. The function follows the rules of [`RangeMachine::partition`], and must not divide the machine's
     /// own partitions.
     ///
-    /// Use this setting for speed: a transaction within one range is cheaper. The setting guarantees nothing, so it may
-    /// change at a restart.
+    /// Use this setting for speed: a transaction within one range is cheaper. The setting does not guarantee that such
+    /// keys are in one range, so you may change it at a restart.
     pub fn keep_together(mut self, name: &str, partition: fn(&[u8]) -> &[u8]) -> Self {
         self.extras.entry(name.to_owned()).or_default().partition = Some(partition);
         self
@@ -193,8 +193,8 @@ impl RangeStore {
     /// Sets the requests per second above which a range splits. Each item of a batch counts as a request. Default:
     /// 2,500. Zero turns splits by load off.
     ///
-    /// A range splits by load only if its machine [allows that](RangeMachine::SPLITS_BY_LOAD), and if, for ten seconds,
-    /// some split key would have given both halves a fair share of the requests.
+    /// A range splits by load only if its machine [allows that](RangeMachine::SPLITS_BY_LOAD). There must also be a
+    /// split key that would have given both halves a fair share of the requests for ten seconds.
     ///
     /// A range with at least a tenth of this rate does not merge automatically, and its leader is placed according to
     /// the hosts' loads.
@@ -218,9 +218,9 @@ impl RangeStore {
         self
     }
 
-    /// Sets how long a range must go without splitting or being busy before it merges automatically. A merged range
-    /// also keeps its sessions this long, so choose a delay above the timeout of writes. Default: 30 seconds. From
-    /// 10 ms to a day.
+    /// Sets how long a range must go without splitting or being busy before it merges automatically. A range that was
+    /// merged into its neighbour also keeps its client sessions this long, to answer retried writes. So choose a delay
+    /// above the timeout of writes. Default: 30 seconds. From 10 ms to a day.
     pub fn merge_delay(mut self, delay: Duration) -> Self {
         self.limits.merge_delay = delay;
         self
@@ -256,8 +256,8 @@ impl RangeStore {
         self
     }
 
-    /// Keeps the store in `dir`, instead of `ranges` in the data directory. The host opens only if the store and the
-    /// data directory belong together.
+    /// Keeps the store in `dir`, instead of `ranges` in the data directory. The host opens only if the store in `dir`
+    /// belongs to the host's data directory.
     pub fn directory(self, dir: impl Into<PathBuf>) -> Self {
         Self { location: Location::Directory(dir.into()), ..self }
     }

@@ -10,8 +10,8 @@ use std::time::SystemTime;
 /// [batch](crate::Ranges::write_many) may share a position. Positions of keys in different ranges are unrelated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position {
-    /// Rises when a key changes groups in a merge, or returns to service after a pause, a restore or a recovery.
-    /// Between two positions with the same tenure, the key has lost no write.
+    /// A counter that rises when a merge moves the key to another group. It also rises when the key is served again
+    /// after a pause, a restore or a recovery. Between two positions with the same tenure, the key has lost no write.
     pub tenure: u64,
     /// An index in the log of the key's range.
     pub index: u64,

@@ -26,7 +26,7 @@ pub struct Error {
 pub enum ErrorKind {
     /// The machine returned an [`Abort`](crate::Abort).
     Aborted,
-    /// The machine used a key outside the span that it named for the request.
+    /// The machine used a key outside the span that its `command_span` or `query_span` returned for the request.
     OutsideSpan,
     /// The request's span lies in more than one range.
     CrossesRanges,

@@ -35,19 +35,19 @@ pub trait RangeMachine: 'static {
 
     /// Whether a busy range splits even if it is small. Set this to `true` only if no request has keys of several
     /// [partitions](Self::partition), except through [`write_across`](crate::Ranges::write_across) and
-    /// [`read_across`](crate::Ranges::read_across). Any other request across partitions fails once a boundary divides
-    /// its span.
+    /// [`read_across`](crate::Ranges::read_across). Any other request across partitions fails once a split has divided
+    /// its span between two ranges.
     const SPLITS_BY_LOAD: bool = false;
 
-    /// The version that has introduced a command. The command is refused until every host has that version, and
-    /// `longboat upgrade finalize` has run. See [`Factory::version`](longboat::Factory::version).
+    /// The machine's `VERSION` in which this command was introduced. The command is refused until every host has that
+    /// version, and `longboat upgrade finalize` has run. See [`Factory::version`](longboat::Factory::version).
     fn command_version(_command: &Self::Command) -> u32 {
         1
     }
 
-    /// Whether a command deletes more than it writes. Only such commands are accepted while the hosts are below their
-    /// `disk_reserve_bytes`. In that state the commands use no session, so a command that may have been applied is not
-    /// retried.
+    /// Whether a command deletes more than it writes. Only such commands are accepted while the hosts have less free
+    /// disk space than `disk_reserve_bytes`. In that state the commands use no client session to detect duplicates, so
+    /// a command that may have been applied is not retried.
     fn frees_space(_command: &Self::Command) -> bool {
         false
     }

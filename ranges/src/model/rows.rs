@@ -107,7 +107,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// The span that the machine has named for the request.
+    /// The span that the machine's `command_span` or `query_span` returned for the request.
     pub fn span(&self) -> &Span {
         &self.span
     }
@@ -188,7 +188,8 @@ impl<'a> Rows<'a> {
     }
 
     /// The replica's *mark*: an upper bound of the positions that the commands before this query have passed to
-    /// [`raise_mark`](Self::raise_mark). The bound holds for positions up to a command's own position.
+    /// [`raise_mark`](Self::raise_mark). The bound is guaranteed only if a command passes a position that does not
+    /// exceed its own.
     ///
     /// The mark is only in memory. The mark starts at the replica's position after a restart, a snapshot or a split, so
     /// replicas have different marks. A command that reads the mark therefore fails.

@@ -133,7 +133,7 @@ pub enum StateError {
     /// The input does not start with a known header.
     #[error("the snapshot was not written by StateFormat::save, or by a later release of it")]
     UnknownFormat,
-    /// The state has another version.
+    /// The state was saved with a version that this call does not accept.
     #[error(
         "the state has version {found}, but this program expects {expected}; upgrade the program, or read an older state with StateFormat::open"
     )]

@@ -13,9 +13,9 @@ use std::time::Duration;
 /// A request to a host that may have a replica of the group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Lists the cursors, after a read barrier.
+    /// Lists the group's cursors with a linearizable read.
     List,
-    /// Like [`Request::List`], before a creation or deletion. The response is [`Response::Prepared`].
+    /// Like [`Request::List`], but sent before a cursor is created or deleted. The response is [`Response::Prepared`].
     Prepare,
     /// Updates the named cursor.
     Update(String, Update),
@@ -45,7 +45,7 @@ pub enum Response {
     Page(Page),
     /// The group refused the request.
     Refused(Refusal),
-    /// The host has no replica with state.
+    /// The host has no replica that holds the group's state.
     GroupNotFound,
     /// The host has a replica that is not running, or is a witness.
     Inactive,
@@ -120,7 +120,7 @@ fn parse_request(message: pb::Request) -> Option<Request> {
 }
 
 impl Request {
-    /// The payload of the host call.
+    /// Encodes this request for `group`, to be sent to a host.
     pub fn encode(&self, group: GroupId) -> Bytes {
         let message = match self {
             Self::Update(name, update) => update_message(name, *update),

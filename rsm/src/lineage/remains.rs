@@ -31,8 +31,8 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// The remains of a replica whose log ends at `last`. `is_final` says that the replica has applied its whole log,
-    /// and accepts no more entries.
+    /// Creates the record that a host keeps of a deleted replica whose log ends at index `last`. `is_final` says that
+    /// the replica has applied its whole log, and accepts no more entries.
     pub fn new(lineage: &Lineage, cursors: Option<&Cursors>, last: Index, is_final: bool) -> Self {
         // The cursors also know of splits that preceded feature level 2.
         let mut children: BTreeSet<GroupId> = cursors.map(Cursors::children).unwrap_or_default();
@@ -116,7 +116,7 @@ impl MemberStores {
         if self.stores.is_empty() { Vec::new() } else { self.encode_to_vec() }
     }
 
-    /// The stores that `remains` name, if any.
+    /// Decodes the members' store IDs, if any, from `remains`, the encoded record of a deleted group.
     pub fn in_remains(remains: &[u8]) -> Self {
         Self::decode(remains).unwrap_or_default()
     }

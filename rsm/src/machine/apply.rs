@@ -66,13 +66,15 @@ impl<'a, C: Codec> Commands<'a, C> {
         }
     }
 
-    /// Whether the group has a cursor at the indexes of this batch, expired or not. Every replica gets the same answer.
+    /// Whether the group has a change stream cursor, expired or not, when this batch is applied. Every replica gets the
+    /// same answer.
     #[doc(hidden)]
     pub fn has_cursors(&self) -> bool {
         self.has_cursors
     }
 
-    /// Returns all commands of a run without sessions. Used by `longboat::testing::CommandBatch`.
+    /// Returns all commands in a run of log entries that uses no client sessions. Used by
+    /// `longboat::testing::CommandBatch`.
     #[doc(hidden)]
     pub fn of_run(run: &'a Run) -> Self {
         Self::new(run, Some(run.entries()), TimeSlice::UNLIMITED)

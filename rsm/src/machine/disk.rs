@@ -103,7 +103,7 @@ pub trait DiskMachine: Send + 'static {
     type Answer: Send + 'static;
     /// A handle that reads the storage concurrently with applies.
     type Reader: Send + Sync + 'static;
-    /// A point-in-time view of the state, with a cursor that tracks how much of it has been saved.
+    /// A point-in-time view of the state, with a position that tracks how much of it has been saved.
     type View: Send + 'static;
 
     /// Whether this machine's groups take over each other's keys, as the groups of `longboat-ranges` do. The value must
@@ -111,7 +111,7 @@ pub trait DiskMachine: Send + 'static {
     ///
     /// With merges, a group's lineage does not show which group owns a key. A group and its cursors remember only the
     /// group's last 64 children. A recovery does not follow the splits of a group if no surviving replica has that
-    /// group's state. So [in a new epoch](Self::enter_epoch), each group must check its keys against the other groups
+    /// group's state. So [in a new epoch](Self::enter_epoch), each group must verify that no other group owns its keys
     /// before it serves them.
     const MERGES: bool = false;
 
@@ -253,8 +253,8 @@ pub trait DiskMachine: Send + 'static {
         files.none_expected()
     }
 
-    /// Tells the state machine the epoch of the entries that follow. Called whenever the state machine continues from a
-    /// snapshot, before any command or lookup. A group without a snapshot is in its first epoch.
+    /// Tells the state machine the epoch of the entries that follow. Called whenever the state machine resumes or
+    /// recovers from a snapshot, before any command or lookup. A group without a snapshot is in its first epoch.
     ///
     /// An epoch that differs from the machine's stored epoch means an import, a restore or a recovery, which may have
     /// undone commands, or applied commands that were never committed. The machine may change its state in response,

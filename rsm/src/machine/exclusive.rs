@@ -148,8 +148,8 @@ pub trait StateMachine: Send + 'static {
         Err(SplitRefusal::Unsupported)
     }
 
-    /// Writes the child's whole state, in the format that the child's [`StateMachine::recover`] reads. Applies wait
-    /// meanwhile.
+    /// Writes the child's whole state, in the format that the child's [`StateMachine::recover`] reads. The parent
+    /// applies no commands during this call.
     ///
     /// A replica whose host already has the child skips this call, and a replica that crashes may repeat it.
     ///
@@ -159,7 +159,8 @@ pub trait StateMachine: Send + 'static {
         Err(not_implemented("save_split"))
     }
 
-    /// Drops the child's part. From now on, `apply` and `lookup` must reject requests for that part.
+    /// Deletes the part of the state that the split moves to the child. From now on, `apply` and `lookup` must reject
+    /// requests for that part.
     ///
     /// # Errors
     /// An error stops this replica.

@@ -25,9 +25,14 @@ impl SyncRequest {
         (Self { outcome, is_awaited }, pending)
     }
 
-    /// Whether the sync should begin soon. This is the case if a caller or a follower waits for the sync, or the disk
-    /// is short of space. It is also the case once the group has 64 waiting snapshots, or its log is overdue for
-    /// compaction by 128 MiB or 50,000 entries. Otherwise only the compaction of the log waits.
+    /// Whether the sync should begin soon. That is so in any of these cases:
+    ///
+    /// - A caller or a follower is waiting for the sync.
+    /// - The disk is short of space.
+    /// - The group has 64 snapshots that are waiting for a sync.
+    /// - The group's log is overdue for compaction by 128 MiB or 50,000 entries.
+    ///
+    /// Otherwise a late sync delays only the compaction of the log.
     pub fn is_awaited(&self) -> bool {
         self.is_awaited
     }

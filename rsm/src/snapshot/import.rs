@@ -23,7 +23,8 @@ use std::sync::Arc;
 /// Bytes of state that are copied at once.
 const COPY_BYTES: usize = 256 << 10;
 
-/// What an import keeps of an export's session section.
+/// What an import keeps of an export's session section, which holds the lineage, the client sessions and the change
+/// stream cursors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
     /// Everything, because the import continues the same group.

@@ -152,7 +152,7 @@ impl Prepared {
         Ok(self)
     }
 
-    /// Whether applies must wait until the job ends.
+    /// Whether the state machine can apply no entries until the job that saves this snapshot ends.
     pub fn holds_machine(&self) -> bool {
         matches!(self.source, Source::Locked(_) | Source::Child(..) | Source::Durable(_))
     }
@@ -276,8 +276,8 @@ impl SaveJob {
         }
     }
 
-    /// Skips the file if it would hold only the log position. That is the case if there is no state, there are no
-    /// tables, and the last command is at the snapshot's index.
+    /// Skips the file if it would hold only the log position. That is the case if the snapshot has no state, its
+    /// session section is empty, and the last command is at the snapshot's index.
     #[must_use]
     pub fn omitting_empty_file(mut self) -> Self {
         let SnapshotHeader { content, session_bytes, last_command, meta, .. } = &self.header;

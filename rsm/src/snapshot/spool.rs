@@ -14,9 +14,9 @@ const MEMORY_BYTES_MAX: usize = 1 << 20;
 /// How much of an export may be buffered. The rest is written straight to the export's directory.
 #[derive(Clone, Copy, Debug)]
 pub struct SpoolLimits {
-    /// The most bytes.
+    /// The maximum number of bytes to buffer.
     pub bytes_max: u64,
-    /// The free space that must remain in the store.
+    /// The free space that must remain on the disk of the host's snapshots.
     pub free_bytes_min: u64,
 }
 

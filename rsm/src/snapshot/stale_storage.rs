@@ -43,7 +43,8 @@ impl SnapshotStore {
         Ok(names.iter().filter_map(|name| since(name)).any(|since| since <= epoch))
     }
 
-    /// Removes the markers. Call this once the storage durably contains state that matches the replica's current log.
+    /// Removes the markers that declare the replica's storage stale. Call this once the storage durably contains state
+    /// that matches the replica's current log.
     pub fn trust_storage(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
         let dir = self.replica_dir(group, replica);
         let mut names = self.names(&dir)?;

@@ -14,7 +14,7 @@ const BEGIN_WITH_NONCE: u8 = 3;
 /// level 5.
 const BEGIN_WITH_GENERATION: u8 = 4;
 
-/// The body of a split's control entry.
+/// The body of a log entry that begins or ends a split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SplitEntry {
     /// Splits the group at the index of this entry.
@@ -47,8 +47,8 @@ pub struct SplitBegin {
 }
 
 impl SplitBegin {
-    /// The refusal for an exceeded `generation_max`. A leader reports the refusal of a split as the error of a
-    /// membership change.
+    /// The error with which a leader refuses a split because the parent's descriptor has a generation above
+    /// `generation_max`. A leader reports the refusal of a split as the error of a membership change.
     pub const OUTDATED: ChangeError = ChangeError::NotJoint;
 
     /// The split as the state machine sees it, if its entry has this index.
@@ -87,7 +87,7 @@ impl SplitBegin {
 }
 
 impl SplitEntry {
-    /// The split entry in `run`, if the run has a valid split entry.
+    /// The split entry in this run of log entries, if the run has a valid one.
     pub fn of(run: &Run) -> Option<Self> {
         match run.control()? {
             (ControlKind::Split, body) => Self::decode(body),

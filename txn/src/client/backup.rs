@@ -37,11 +37,12 @@ pub struct BackupEntries {
 }
 
 impl BackupEntries {
-    /// Opens `span` of the key space `space`. The call reads the span once to find its locks, and then the ranges of
-    /// the locks' primary keys.
+    /// Opens `span` of the key space `space`. The call reads the span once to find the keys that transactions had
+    /// locked at the time of the backup. To learn which of those transactions had committed, it then reads the ranges
+    /// that hold their commit records.
     ///
     /// # Errors
-    /// See [`BackupRows::open`]. Also fails if the key space has no transactions.
+    /// See [`BackupRows::open`]. Also fails if the key space is not transactional.
     pub fn open(backup: impl AsRef<Path>, space: &str, span: impl Into<Span>) -> Result<Self> {
         let open = |span: &Span| BackupRows::open_of::<crate::machine::Machine>(backup.as_ref(), space, span);
         let span = span.into();

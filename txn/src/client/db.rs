@@ -18,7 +18,7 @@ use std::time::Duration;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A handle to a key space with transactions. It works on any host of the cluster, and in a front end.
+/// A handle to a key space with transactions. It works on any host of the cluster, and in an external client.
 ///
 /// Every call except [`scan`](Self::scan) and [`delete_span`](Self::delete_span) is one transaction. Transactions are
 /// strictly serializable: each takes effect at one instant between its start and its end. Handles are cheap to clone,
@@ -35,10 +35,10 @@ pub struct Db {
 }
 
 impl Db {
-    /// Returns a handle to the key space `name` in a front end.
+    /// Returns a handle to the key space `name` in an external client.
     ///
     /// # Errors
-    /// Fails if `name` is invalid. If the key space has no transactions, the handle's calls fail instead, with
+    /// Fails if `name` is invalid. If the key space is not transactional, the handle's calls fail instead, with
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid).
     pub fn connect(connection: &Connection, name: &str) -> Result<Self> {
         Ok(Self::over(Ranges::connect(connection, name)?))
@@ -112,7 +112,7 @@ impl Db {
         })
     }
 
-    /// Sets a key's value. The key does not expire, even if it had a deadline.
+    /// Sets a key's value. The key does not expire, even if it had an expiry time before.
     pub fn put<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         key: K,

@@ -28,7 +28,8 @@ impl Db {
     /// exists.
     ///
     /// # Errors
-    /// After an unknown outcome, the key may exist without a holder until it expires.
+    /// If the error's `may_have_applied` is set, the key may have been created. It then exists without a holder until
+    /// it expires.
     pub fn acquire<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         key: K,

@@ -36,7 +36,7 @@ pub trait Home {
     fn ranges<M: RangeMachine>(&self, name: &str) -> Result<Ranges<M>, longboat_ranges::Error>;
 }
 
-/// The locks, records and deadlines that the rows of a span hold in addition to live values.
+/// The transaction locks, commit records and expiry deadlines that the rows of a span hold in addition to live values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leftovers {
     /// The locked keys.
@@ -52,7 +52,8 @@ pub fn db(home: &impl Home, name: &str) -> Result<Db> {
     Ok(Db::over(home.ranges::<Machine>(name)?))
 }
 
-/// Adds the key space `name` without its sweeper, so that locks and records stay until a reader meets them.
+/// Adds the key space `name` without its background cleanup task, so that transaction locks and commit records stay
+/// until a read encounters them.
 #[cfg(feature = "host")]
 pub fn without_sweeper(store: longboat_ranges::RangeStore, name: &str) -> longboat_ranges::RangeStore {
     store.space::<Machine>(name)

@@ -8,9 +8,10 @@ impl Db {
     /// Subscribes to notices of the keys in `span` that may have changed, as a cache needs them. A read that begins
     /// after a notice sees the change. See [`Subscription`].
     ///
-    /// A transaction may cause several notices for a key, even if the transaction does not commit. The notice of an
-    /// expired key comes when a read or the hosts delete the key, so a cache checks [`Entry`](crate::Entry)'s expiry
-    /// itself. The errors of the call and of the subscription convert into [`Error`](crate::Error) with `?`.
+    /// A transaction may cause several notices for a key, even if the transaction does not commit. The notice for an
+    /// expired key comes only when the key is deleted, by a read or by the hosts' background cleanup. So a cache must
+    /// check [`Entry`](crate::Entry)'s expiry itself. The errors of the call and of the subscription convert into
+    /// [`Error`](crate::Error) with `?`.
     pub fn subscribe(&self, span: impl Into<Span>) -> Call<Subscription> {
         self.ranges.subscribe(span)
     }

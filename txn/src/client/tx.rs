@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 /// One attempt of a transaction, which [`Db::transact`](crate::Db::transact) passes to its closure.
 ///
 /// Reads see the attempt's own writes, even if the written keys have already expired. Apart from these writes, all
-/// reads together see one state that has existed, even in an attempt that is rerun.
+/// reads of an attempt see the data as it was at one instant, even if the attempt later conflicts and is rerun.
 ///
 /// Writes stay in memory until the closure returns. A write that exceeds a [limit](crate::limits) makes the transaction
 /// fail when the closure returns.
@@ -80,7 +80,8 @@ impl Tx {
     }
 
     /// Returns the first `limit` entries of `span`, in ascending order. The transaction conflicts with any insertion,
-    /// change or deletion up to the last returned key, or in the whole span if it has fewer entries.
+    /// change or deletion from the start of `span` to the last returned key. If the span has fewer than `limit`
+    /// entries, that applies to the whole span.
     pub async fn scan(&self, span: impl Into<Span>, limit: usize) -> Result<Vec<Entry>> {
         self.noting(self.read_span(span.into(), false, limit).await)
     }
@@ -90,7 +91,7 @@ impl Tx {
         self.noting(self.read_span(span.into(), true, limit).await)
     }
 
-    /// Sets a key's value. The key does not expire, even if it had a deadline.
+    /// Sets a key's value. The key does not expire, even if it had an expiry time before.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.put_until(key, value, None);
     }
@@ -114,8 +115,8 @@ impl Tx {
         self.workspace().write(copy(key), None);
     }
 
-    /// Returns the time on a host's wall clock, against which expiry deadlines are checked. The call sends nothing if
-    /// the attempt has read a key.
+    /// Returns the time on a host's wall clock, against which expiry deadlines are checked. The call sends no request
+    /// if the attempt has already read a key.
     pub async fn now(&self) -> Result<SystemTime> {
         let key = self.workspace().some_key();
         self.date(key).await.map(Date::system_time)

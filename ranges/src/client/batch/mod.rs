@@ -45,7 +45,7 @@ impl<M: RangeMachine> Ranges<M> {
     /// answer.
     ///
     /// A range with a [watch](Ranges::watch) logs each command in a separate entry, because each change needs its own
-    /// position.
+    /// position in the range's change stream.
     pub fn write_many(&self, commands: impl IntoIterator<Item = M::Command>) -> Call<Outcomes<M::Output>> {
         self.write_many_then(commands, |output| output)
     }

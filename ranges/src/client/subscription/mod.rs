@@ -34,8 +34,9 @@ use std::time::{Duration, Instant};
 /// cache first subscribes, and then reads. The cache discards a read that was in progress when a notice for its key
 /// came.
 ///
-/// Notices may be joined, wider than the write, or spurious. After a split, a merge, a restore or the loss of a host, a
-/// notice covers all subscribed keys of a range. If about 2,000 notices wait to be taken, they are joined into one.
+/// One notice may stand for several writes, and may cover keys that were not written at all. After a split, a merge, a
+/// restore or the loss of a host, a notice covers all subscribed keys of a range. If about 2,000 notices are waiting to
+/// be read, they are combined into one.
 #[must_use = "dropping a subscription ends it"]
 pub struct Subscription {
     span: Span,
@@ -45,9 +46,9 @@ pub struct Subscription {
 }
 
 impl<M: RangeMachine> Ranges<M> {
-    /// Subscribes to the changes of `span`, which may lie in any number of ranges, or inside a partition. The call ends
-    /// once every range reports its writes. Unlike a [watch](Self::watch), a subscription writes nothing, and fixes no
-    /// boundary.
+    /// Subscribes to the changes of `span`, which may lie in any number of ranges, or inside a partition. The call
+    /// completes once every range of the span has begun to report its writes. Unlike a [watch](Self::watch), a
+    /// subscription writes nothing, and does not force range boundaries at the ends of its span.
     ///
     /// The call fails with [`ErrorKind::Invalid`] if the span is empty.
     ///
@@ -97,8 +98,9 @@ impl Subscription {
     /// Waits for the next notice. Dropping the future loses nothing.
     ///
     /// # Errors
-    /// [`ErrorKind::Timeout`] each time that some keys have had no replica in reach for the handle's timeout. The
-    /// subscription continues, and a notice covers those keys once they are back. Only [`ErrorKind::Closed`] is final.
+    /// [`ErrorKind::Timeout`] each time that no replica of some subscribed range has been reachable for the handle's
+    /// timeout. The subscription continues, and a notice covers that range's subscribed keys once the range is
+    /// reachable again. Only [`ErrorKind::Closed`] is final.
     pub async fn next(&mut self) -> Result<Span> {
         poll_fn(|cx| self.inbox.poll_notice(cx)).await
     }

@@ -49,12 +49,13 @@ pub struct Watch<M: RangeMachine> {
 pub struct Change<C> {
     /// The group of the range that changed.
     pub group: GroupId,
-    /// The change's position in that group's stream. Positions increase, and a change has the same position in every
-    /// delivery.
+    /// The change's position in that group's change stream. Positions increase, and a change has the same position in
+    /// every delivery.
     pub position: StreamPosition,
-    /// The command that wrote rows. `None` means that the range was restored, recovered or brought back from
-    /// retirement. Such an event may have undone merges, and commands that the watch has already delivered. Each
-    /// affected range yields one change with `None`. Acknowledge these changes, and open the watch again.
+    /// The command that wrote rows. `None` means that the range was restored or recovered, or that it serves its keys
+    /// again after it had been merged into its neighbour. Such an event may have undone merges, and commands that the
+    /// watch has already delivered. Each affected range yields one change with `None`. Acknowledge these changes, and
+    /// open the watch again.
     pub command: Option<C>,
 }
 
@@ -81,8 +82,8 @@ impl<M: RangeMachine> Watch<M> {
 
     /// Acknowledges every change that the watch has yielded. Call this once the effects of those changes are durable.
     ///
-    /// Each call costs a log entry in every range that has advanced, so acknowledge in batches. Also call this when the
-    /// watch is idle, because a range that has split can merge only after the split is acknowledged.
+    /// Each call costs a log entry in every range that has new changes to acknowledge, so acknowledge in batches. Also
+    /// call this when the watch is idle, because a range that has split can merge only after the split is acknowledged.
     pub fn ack(&mut self) -> Call<()> {
         let (mut splits, mut others, ranges) = (Vec::new(), Vec::new(), self.ranges.clone());
         for feed in self.feeds.unacked() {

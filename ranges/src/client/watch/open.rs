@@ -33,10 +33,10 @@ impl<M: RangeMachine> Ranges<M> {
     /// [removed](Ranges::unwatch), each range keeps up to 32 MiB of unacknowledged commands. Beyond that limit, the
     /// watch fails with [`ErrorKind::Gap`]. Run one consumer at a time.
     ///
-    /// A restore, a recovery, [`Ranges::fill_gaps`] or a failed removal can leave some ranges without the watch. If
-    /// other ranges still have the watch, the call fails with [`ErrorKind::Gap`]. If no range has the watch, the call
-    /// creates it. If keys of the span may ever have been restored, recovered or given up, the new watch first yields a
-    /// change whose `command` is `None`.
+    /// A restore, a recovery, [`Ranges::fill_gaps`] or a failed removal of the watch can leave some ranges without the
+    /// watch. If other ranges still have the watch, the call fails with [`ErrorKind::Gap`]. If no range has the watch,
+    /// the call creates it. If keys of the span may ever have been restored, recovered or declared lost with
+    /// `fill_gaps`, the new watch first yields a change whose `command` is `None`.
     ///
     /// Both ends of the span become boundaries of ranges, so they must not be inside a
     /// [partition](RangeMachine::partition). A range inside the span merges into its neighbour only after its changes

@@ -43,8 +43,8 @@ pub enum MergeStep {
 }
 
 impl ManualMerge {
-    /// Reads the ranges at `key`. The leader of the left range ends the merge itself once a step has been overdue for
-    /// `patience`.
+    /// Plans a merge of the two ranges that meet at `key`. The leader of the left range ends the merge itself once a
+    /// step has been overdue for `patience`.
     pub fn plan<M: RangeMachine>(ranges: &Ranges<M>, key: &str, patience: Duration) -> Call<Self> {
         let (this, key) = (ranges.clone(), key.as_bytes().to_vec());
         ranges.call(Access::Read, async move {
@@ -58,7 +58,7 @@ impl ManualMerge {
         })
     }
 
-    /// Ends the merge, as the target's leader would.
+    /// Ends the merge, as the leader of the left range would.
     pub fn conclude<M: RangeMachine>(&self, ranges: &Ranges<M>) -> Call<()> {
         let (this, target) = (ranges.clone(), self.target);
         ranges.call(Access::Write, async move {
@@ -68,7 +68,8 @@ impl ManualMerge {
         })
     }
 
-    /// Resolves to the state of the step's group afterwards, or to `None` if the group is deleted.
+    /// Sends `step` to the range that must apply it. Resolves to that range's state afterwards, or to `None` if the
+    /// range is deleted.
     pub fn send<M: RangeMachine>(&self, ranges: &Ranges<M>, step: MergeStep) -> Call<Option<RangeState>> {
         let (this, merge, rows) = (ranges.clone(), self.merge.clone(), Arc::clone(&self.rows));
         let (group, command) = match step {
