@@ -17,7 +17,7 @@ pub const WRITTEN_BYTES_MAX: usize = 2 << 20;
 pub const KEYS_BYTES_MAX: usize = 1 << 20;
 /// The maximum total size of the keys and values that a transaction reads: 16 MiB.
 pub const READ_BYTES_MAX: usize = 16 << 20;
-/// The size of the values that a transaction replaces or deletes in one range: 16 MiB.
+/// The maximum total size of the values that a transaction replaces or deletes in one range: 16 MiB.
 // Replicas use this limit to decide a command's outcome, so it must never change.
 pub const REPLACED_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of read calls in a transaction: 1,000. Each call checks all earlier reads again, so read many
