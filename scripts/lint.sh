@@ -53,7 +53,7 @@ lint_docs() {
     doc() { RUSTDOCFLAGS="-D warnings" scripts/clippy.sh exec scripts/cargo.sh doc --no-deps --all-features "$@"; }
     # Binaries named after a library share its output directory: hence a run of its own for `longboat`, and no --bins.
     doc --bin longboat
-    doc --lib --bin={change_stream,chaos,demo,demo_scale,disk_kv,export_import,hash_shards,hello,on_disk,test_host,tls,tokio_tasks}
+    doc --lib --bin={change_stream,chaos,demo,demo_scale,disk_kv,export_import,file_system,hash_shards,hello,on_disk,test_host,tls,tokio_tasks}
 }
 
 [ "${1:-}" = docs ] || lint_code

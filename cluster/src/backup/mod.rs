@@ -4,7 +4,7 @@
 //! Invariants:
 //! - A finished manifest lists every group that a host or an export names, as exported or as skipped. It lists only
 //!   exports that are durable and were verified, and it is replaced atomically.
-//! - A manifest says `consistent` only if a [moment](moment) was proven for the state of every export.
+//! - A manifest says `consistent` only if a [moment] was proven for the state of every export.
 //! - A backup never contains both the child of a split and an export of its parent from before that split.
 //! - The number of open files does not depend on the number of groups.
 
