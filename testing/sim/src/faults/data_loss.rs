@@ -448,7 +448,9 @@ impl crate::env::host::SimHost {
             ));
         }
         let is_new = |s: &&GroupState| self.replicas.get(&s.group).is_some_and(|placed| !placed.corrupted);
-        if let Some(state) = quarantined.iter().find(is_new).filter(|_| self.corrupt != Corruption::Unseen) {
+        // A directory that was rolled back may have the quarantine of a replica that has been replaced since.
+        let is_explained = self.corrupt == Corruption::Unseen || self.is_put_back;
+        if let Some(state) = quarantined.iter().find(is_new).filter(|_| !is_explained) {
             oracle.violate(format!("host {} has lost a part of {state:?}, and nothing was damaged", self.id));
         }
         for state in &quarantined {
