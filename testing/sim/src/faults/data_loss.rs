@@ -447,10 +447,13 @@ impl crate::env::host::SimHost {
                 self.id, placed.replica
             ));
         }
-        let is_new = |s: &&GroupState| self.replicas.get(&s.group).is_some_and(|placed| !placed.corrupted);
-        // A directory that was rolled back may have the quarantine of a replica that has been replaced since.
-        let is_explained = self.corrupt == Corruption::Unseen || self.is_put_back;
-        if let Some(state) = quarantined.iter().find(is_new).filter(|_| !is_explained) {
+        let is_new = |state: &&GroupState| {
+            let Some(placed) = self.replicas.get(&state.group) else { return false };
+            // A directory that was rolled back may have the quarantine of a replica that has been replaced since.
+            let is_of_replaced = self.is_put_back && state.bootstrap.replica != placed.replica;
+            !placed.corrupted && !is_of_replaced
+        };
+        if let Some(state) = quarantined.iter().find(is_new).filter(|_| self.corrupt != Corruption::Unseen) {
             oracle.violate(format!("host {} has lost a part of {state:?}, and nothing was damaged", self.id));
         }
         for state in &quarantined {
