@@ -84,14 +84,20 @@ impl Cell {
         rows.get(key)?.map_or_else(|| Ok(Self::default()), |row| Self::decode(&row))
     }
 
+    /// Fails for the row of another machine, which a restore from bare exports can bring into the key space.
     pub(crate) fn decode(row: &[u8]) -> Result<Self, Abort> {
-        let Stored::First(cell) = postcard::from_bytes(row)
-            .map_err(|error| Abort::new(format_args!("a row is not of a key space with transactions: {error}")))?;
-        Ok(cell)
+        match postcard::take_from_bytes::<Stored<Self>>(row) {
+            Ok((Stored::First(cell), [])) if !cell.is_empty() => Ok(cell),
+            _ => Err(Abort::new("a row is not of a key space with transactions")),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.head.is_none() && self.lock.is_none() && self.records.is_empty()
     }
 
     pub(super) fn save(&self, rows: &mut Rows<'_>, key: &[u8]) -> Result<(), Abort> {
-        if *self == Self::default() { rows.delete(key) } else { rows.put(key, self.encode()?) }
+        if self.is_empty() { rows.delete(key) } else { rows.put(key, self.encode()?) }
     }
 
     fn encode(&self) -> postcard::Result<Vec<u8>> {
@@ -179,6 +185,15 @@ mod tests {
         let row = [0, 1, 1, b'v', 1, 9, 1, 2, 3, 4, 1, 1, b'p', 5, 6, 7, 0, 1, 8, 9, 10, 1, 1, b'k'];
         assert_eq!(cell.encode(), Ok(row.to_vec()));
         assert_eq!(Cell::decode(&row), Ok(cell));
+    }
+
+    #[test]
+    fn the_value_of_a_plain_key_is_not_taken_for_a_cell() {
+        let with_a_suffix = [0, 1, 1, b'v', 0, 1, 2, 3, 4, 0, 0, 7];
+        for row in [&b""[..], b"text", &0_u32.to_be_bytes(), &7_u64.to_be_bytes(), &with_a_suffix] {
+            assert!(Cell::decode(row).is_err(), "{row:?}");
+        }
+        assert!(Cell::decode(&with_a_suffix[..11]).is_ok());
     }
 
     #[test]
