@@ -60,9 +60,9 @@ impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S
 
 /// A client for all groups whose state machine is `S`, on any host of the cluster or through a `Connection`.
 ///
-/// A client finds each group, follows leader changes and moves, and retries while a retry is safe. Clones are cheap,
-/// can be used from any thread, and share their routes and sessions. A client does not keep its host or connection
-/// open.
+/// A client finds each group, and follows it to a new leader or to other hosts. The client retries a request while a
+/// retry is safe. Clones are cheap, can be used from any thread, and share their routes and sessions. A client does not
+/// keep its host or connection open.
 ///
 /// Requests that are in flight together have no order, except within a batch.
 ///

@@ -87,8 +87,8 @@ impl<M: RangeMachine> Ranges<M> {
         })
     }
 
-    /// Lists the ranges that overlap `span`, in order. The call asks each range to confirm its item in the list, so
-    /// each of them needs a quorum.
+    /// Lists the ranges that overlap `span`, in order. The call reads each range's span and size from the range
+    /// itself, so every listed range needs a quorum.
     pub fn list(&self, span: impl Into<Span>) -> Call<Vec<RangeInfo>> {
         let (span, this) = (span.into(), self.clone());
         self.call(Access::Read, async move {
