@@ -1,9 +1,9 @@
 //! Measures a replica in short steps, and finds the boundary that is nearest to its middle.
 //!
 //! While writes go on, a replica is scanned again only once it may have doubled, or passed the limit by an eighth. So
-//! scans cost a bounded share of the writes. Once the writes have paused, or after half a minute, a smaller change also
-//! justifies a scan. A span deletion is cheap and may change the size by any amount, so the scans that it causes are
-//! rate-limited instead.
+//! scans cost a bounded share of the writes. A small replica must also have received a minimum of writes. Once the
+//! writes have paused, or after half a minute, a smaller change also justifies a scan. A span deletion is cheap and may
+//! change the size by any amount, so the scans that it causes are rate-limited instead.
 
 use crate::host::machine::Space;
 use crate::host::store::{Progress, Size, StoredRange};
@@ -21,6 +21,9 @@ const SAMPLES: u64 = 32;
 /// Writes count as paused if the bytes written during a postponement are at most the range's size divided by this
 /// number.
 const PAUSE_DIVISOR: u64 = 1_024;
+/// While writes go on, a small range is scanned only after writes of `split_bytes` divided by this number. Overwrites
+/// count as growth, so a small, busy range would otherwise be scanned without a break.
+const SMALL_DIVISOR: u64 = 32;
 /// The most postponements in a row.
 const POSTPONEMENTS_MAX: u32 = 30;
 
@@ -150,7 +153,8 @@ impl Earlier {
             return Some(Measured::Unchanged { bytes });
         }
         // Once the range reaches half of the limit, the scan for its split will soon follow.
-        let has_doubled = change > bytes && (bytes.saturating_add(change) <= split_bytes / 2 || bytes > split_bytes);
+        let has_doubled = change > bytes.max(split_bytes / SMALL_DIVISOR)
+            && (bytes.saturating_add(change) <= split_bytes / 2 || bytes > split_bytes);
         let is_urgent = has_doubled || change > room.saturating_add(split_bytes / 8);
         let has_paused =
             self.postponement.is_some_and(|last| written.wrapping_sub(last.written) <= bytes / PAUSE_DIVISOR);
@@ -190,10 +194,10 @@ mod tests {
 
     #[test]
     fn a_range_is_scanned_under_writes_only_if_it_may_have_doubled_or_is_due_to_split() {
-        for (mib, written_mib) in [(0, 1), (32, 33), (100, 189), (144, 145), (255, 34)] {
+        for (mib, written_mib) in [(0, 9), (32, 33), (100, 189), (144, 145), (255, 34)] {
             assert_eq!(scans(mib, written_mib), [true, true], "{mib} MiB and {written_mib} MiB");
         }
-        for (mib, written_mib) in [(32, 17), (100, 101), (144, 144), (250, 32)] {
+        for (mib, written_mib) in [(0, 1), (1, 8), (32, 17), (100, 101), (144, 144), (250, 32)] {
             assert_eq!(scans(mib, written_mib), [false, true], "{mib} MiB and {written_mib} MiB");
         }
         for (mib, written_mib) in [(32, 16), (144, 72), (250, 31)] {
