@@ -32,14 +32,32 @@ const MIB_PAUSE: Duration = Duration::from_millis(500);
 /// Each row that is cleaned up cancels the pause that visiting this many rows would cause. So the sweeper keeps up with
 /// any rate of expiry, once about a fifth of the rows have expired.
 const ROWS_PER_CLEARED_ROW: usize = 5;
+/// After a pass that has found nothing to clear or to wait for, the range rests this many times as long as the pass has
+/// taken, up to [`REST_MAX`]. Otherwise a busy range of plain keys would be scanned without a break.
+const REST_FACTOR: u32 = 4;
+const REST_MAX: Duration = Duration::from_secs(10);
 
 /// The last pass over a range.
 struct Pass {
     /// The range's applied index when the pass began.
     applied: Index,
-    is_running: bool,
+    began_at: Duration,
+    /// `None` while the pass runs.
+    ended_at: Option<Duration>,
+    /// Whether the pass has found something to clear.
+    has_cleared: bool,
     /// When the range needs a pass even without a change, on the host's clock.
     due_at: Option<Duration>,
+}
+
+impl Pass {
+    /// Whether the range, which is now at the index `applied`, needs another pass.
+    fn is_outdated(&self, applied: Index, now: Duration) -> bool {
+        let Some(ended_at) = self.ended_at else { return false };
+        let was_idle = !self.has_cleared && self.due_at.is_none();
+        let is_resting = was_idle && now < ended_at + REST_MAX.min((ended_at - self.began_at) * REST_FACTOR);
+        self.due_at.is_some_and(|due_at| due_at <= now) || (applied != self.applied && !is_resting)
+    }
 }
 
 struct Sweeper {
@@ -72,10 +90,9 @@ impl Sweeper {
         let now = self.ranges.now();
         let mut earlier = std::mem::take(&mut self.passes);
         for LedRange { group, span, applied, .. } in led {
-            let is_current = |pass: &Pass| pass.applied == applied && pass.due_at.is_none_or(|due_at| now < due_at);
-            let pass = earlier.remove(&group).filter(|pass| pass.is_running || is_current(pass)).unwrap_or_else(|| {
+            let pass = earlier.remove(&group).filter(|pass| !pass.is_outdated(applied, now)).unwrap_or_else(|| {
                 self.queue.push_back((group, span));
-                Pass { applied, is_running: true, due_at: None }
+                Pass { applied, began_at: now, ended_at: None, has_cleared: false, due_at: None }
             });
             self.passes.insert(group, pass);
         }
@@ -86,9 +103,11 @@ impl Sweeper {
     async fn advance(&mut self, group: GroupId, span: Span) -> Duration {
         let sender = Sender::new(Db::over(self.ranges.clone()).with_timeout(PAGE_TIMEOUT));
         let mut rest = None;
+        let mut has_cleared = false;
         let (pause, due_in) = match read_page(&sender, span).await {
             Ok(mut swept) => {
                 rest = swept.rest.take();
+                has_cleared = !swept.obstacles.is_empty() || !swept.records.is_empty();
                 let pause = pause_after(&swept);
                 let due_in = swept.due_in;
                 match clear_page(&sender, swept).await {
@@ -101,7 +120,8 @@ impl Sweeper {
         if let Some(pass) = self.passes.get_mut(&group) {
             let due_at = due_in.map(|due_in| self.ranges.now() + due_in.min(DUE_DELAY_MAX));
             pass.due_at = pass.due_at.into_iter().chain(due_at).min();
-            pass.is_running = rest.is_some();
+            pass.has_cleared |= has_cleared;
+            pass.ended_at = rest.is_none().then(|| self.ranges.now());
             match rest {
                 // A range with much to clear must not wait for the pauses of the other ranges.
                 Some(rest) if pause.is_zero() => self.queue.push_front((group, rest)),
@@ -140,4 +160,23 @@ fn pause_after(swept: &Swept) -> Duration {
 fn failed(group: GroupId, error: &Error) -> (Duration, Option<Duration>) {
     tracing::debug!(%group, %error, "a sweep has failed, and will be repeated");
     (PAGE_PAUSE, Some(RETRY_DELAY))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_range_with_nothing_to_clear_rests_between_passes() {
+        let at = Duration::from_secs;
+        let idle = Pass { applied: Index(1), began_at: at(0), ended_at: Some(at(2)), has_cleared: false, due_at: None };
+        let next_at = |pass: Pass, applied| (0..100).find(|now| pass.is_outdated(Index(applied), at(*now)));
+        assert_eq!(next_at(Pass { ..idle }, 1), None);
+        assert_eq!(next_at(Pass { ..idle }, 2), Some(10));
+        assert_eq!(next_at(Pass { ended_at: Some(at(50)), ..idle }, 2), Some(60));
+        assert_eq!(next_at(Pass { ended_at: None, ..idle }, 2), None);
+        assert_eq!(next_at(Pass { has_cleared: true, ..idle }, 2), Some(0));
+        assert_eq!(next_at(Pass { due_at: Some(at(30)), ..idle }, 2), Some(0));
+        assert_eq!(next_at(Pass { due_at: Some(at(30)), ..idle }, 1), Some(30));
+    }
 }
