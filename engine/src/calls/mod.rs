@@ -17,6 +17,7 @@ mod error;
 mod executor;
 mod external;
 mod peer;
+mod peers;
 mod pings;
 mod probes;
 mod reply_memory;

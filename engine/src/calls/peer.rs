@@ -304,6 +304,11 @@ impl Peer {
         self.backlog.bytes() > 0 || self.turns.iter().any(Turns::has_waiting)
     }
 
+    /// Whether a round has nothing to send, decide, count or report for the peer.
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.unsent.is_empty() && !self.is_waiting() && self.usage().expected == 0 && self.replaced_replies == 0
+    }
+
     /// Queues the reply to an admitted request. `turn` is the kind of turn that the request was given, if any. An error
     /// replaces the reply if the unsent replies would exceed `unsent_bytes_max`. An error also replaces a read's reply
     /// that does not fit in `memory`.

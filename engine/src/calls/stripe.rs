@@ -3,6 +3,7 @@
 //! Invariant: a peer's requests are numbered in the order in which they are sent.
 
 use super::peer::{Caller, Peer, Wait};
+use super::peers::Peers;
 use super::pings::{PING_NANOS, PING_SERVICE};
 use super::reply_memory::ReplyMemory;
 use super::turns::Turn;
@@ -13,8 +14,6 @@ use longboat_raft::{HostId, StoreId, Time};
 use longboat_transport::wire::{CallId, CallKind, CallRecord};
 use longboat_transport::{Lane, Sent, Transport};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A frame is finished at this size. Limited frames let the transport accept only part of a backlog, and let Raft
@@ -40,7 +39,7 @@ pub(super) struct Stripe {
 struct State {
     /// The last number given to a call.
     number: u64,
-    peers: BTreeMap<HostId, Peer>,
+    peers: Peers,
     /// When to scan for expired calls.
     expire_at: Option<Time>,
     /// When to ping the peers that have not replied.
@@ -69,17 +68,17 @@ impl Stripe {
 
     /// Locks the calls of a peer. Returns `None` once the host has closed.
     pub(super) fn with_peer<T>(&self, host: HostId, f: impl FnOnce(&mut Peer) -> T) -> Option<T> {
-        self.with(|state| f(state.peers.entry(host).or_default()))
+        self.with(|state| f(state.peers.get_or_add(host)))
     }
 
     /// Like `with_peer`, but also returns `None` if there has been no call to or from the peer.
     pub(super) fn with_known<T>(&self, host: HostId, f: impl FnOnce(&mut Peer) -> T) -> Option<T> {
-        self.with(|state| state.peers.get_mut(&host).map(f))?
+        self.with(|state| state.peers.get_mut(host).map(f))?
     }
 
     /// Like `with_known`, but also passes the reply memory that all peers share.
     pub(super) fn with_memory<T>(&self, host: HostId, f: impl FnOnce(&mut Peer, &mut ReplyMemory) -> T) -> Option<T> {
-        self.with(|state| state.peers.get_mut(&host).map(|peer| f(peer, &mut state.memory)))?
+        self.with(|state| state.peers.get_mut(host).map(|peer| f(peer, &mut state.memory)))?
     }
 
     /// Whether this incarnation of the host made the call.
@@ -93,7 +92,7 @@ impl Stripe {
 
     /// The peers whose clients use this host.
     pub(super) fn users(&self) -> Vec<HostId> {
-        self.with(|state| state.peers.iter().filter(|(_, peer)| peer.has_clients()).map(|(host, _)| *host).collect())
+        self.with(|state| state.peers.all().filter(|(_, peer)| peer.has_clients()).map(|(host, _)| host).collect())
             .unwrap_or_default()
     }
 
@@ -112,7 +111,7 @@ impl Stripe {
             let id = CallId { number: state.number, ..self.ping_id };
             let kind = CallKind::Request { service: service as u8, timeout_nanos: wait.timeout_nanos };
             state.expire_at = Some(state.expire_at.map_or(deadline, |at| at.min(deadline)));
-            let peer = state.peers.entry(to).or_default();
+            let peer = state.peers.get_or_add(to);
             if service == Service::Client && peer.is_closing(now) {
                 return Err(CallError::Unreachable);
             }
@@ -127,7 +126,7 @@ impl Stripe {
 
     pub(super) fn request_ping(&self, to: HostId, now: Time) {
         self.with(|state| {
-            state.peers.entry(to).or_default().request_ping();
+            state.peers.get_or_add(to).request_ping();
             state.ping_at.get_or_insert(now.plus_nanos(PING_NANOS));
         });
     }
@@ -140,11 +139,11 @@ impl Stripe {
         let suspected = suspected();
         let (mut pinged, mut ended) = (Vec::new(), Vec::new());
         self.with(|state| {
-            for (host, peer) in &mut state.peers {
-                pinged.extend(peer.tick(suspected.contains(host), &mut ended).then_some(*host));
-            }
-            self.has_silent.store(state.peers.values().any(Peer::is_silent), Ordering::Relaxed);
-            if !pinged.is_empty() || state.peers.values().any(Peer::has_watched_calls) {
+            state.peers.visit_all(|host, peer| {
+                pinged.extend(peer.tick(suspected.contains(&host), &mut ended).then_some(host));
+            });
+            self.has_silent.store(state.peers.all().any(|(_, peer)| peer.is_silent()), Ordering::Relaxed);
+            if !pinged.is_empty() || state.peers.all().any(|(_, peer)| peer.has_watched_calls()) {
                 state.ping_at = Some(now.plus_nanos(PING_NANOS));
             }
         });
@@ -164,10 +163,10 @@ impl Stripe {
         self.with(|state| {
             if state.expire_at.is_some_and(|at| at <= now) {
                 let mut next = NEVER;
-                for peer in state.peers.values_mut() {
+                state.peers.visit_all(|_, peer| {
                     callers.extend(peer.end_where(|_, wait| wait.limit <= now));
                     next = next.min(peer.probe(now, self.ping_id));
-                }
+                });
                 state.expire_at = (next != NEVER).then(|| next.max(now.plus_nanos(TICK_NANOS)));
             }
         });
@@ -185,8 +184,11 @@ impl Stripe {
     ) -> Option<Time> {
         self.resend_replies(now, transport);
         let take = |state: &mut State| {
-            let unsent = state.peers.iter_mut().map(|(host, peer)| (*host, peer.take_unsent()));
-            unsent.filter(|(_, records)| !records.is_empty()).collect::<Vec<_>>()
+            let mut unsent = Vec::new();
+            state.peers.visit_active(HostId(0), |host, peer| {
+                unsent.extend(Some((host, peer.take_unsent())).filter(|(_, records)| !records.is_empty()));
+            });
+            unsent
         };
         for (to, records) in self.with(take)? {
             if to == own {
@@ -197,7 +199,8 @@ impl Stripe {
         }
         self.decide_turns(now, transport);
         self.with(|state| {
-            let resend = state.peers.values().any(Peer::is_waiting).then_some(state.resend_at);
+            state.peers.settle();
+            let resend = state.peers.active().any(|(_, peer)| peer.is_waiting()).then_some(state.resend_at);
             [resend, state.expire_at, state.ping_at].into_iter().flatten().min()
         })?
     }
@@ -226,12 +229,12 @@ impl Stripe {
         let due = |state: &mut State| {
             (state.resend_at <= now).then(|| {
                 state.resend_at = now.plus_nanos(TICK_NANOS);
-                let waiting = state.peers.iter().filter(|(_, peer)| peer.backlog.bytes() > 0);
-                waiting.map(|(host, _)| *host).collect::<Vec<_>>()
+                let waiting = state.peers.active().filter(|(_, peer)| peer.backlog.bytes() > 0);
+                waiting.map(|(host, _)| host).collect::<Vec<_>>()
             })
         };
         for to in self.with(due).flatten().into_iter().flatten() {
-            while let Some(frame) = self.with(|state| state.peers.get(&to)?.backlog.first()).flatten() {
+            while let Some(frame) = self.with(|state| state.peers.get(to)?.backlog.first()).flatten() {
                 let sent = transport.send(to, Lane::Bulk, &[frame]);
                 let dropped = self.with_peer(to, |peer| peer.backlog.attempted(now, sent));
                 match (sent, dropped.unwrap_or(0)) {
@@ -251,22 +254,18 @@ impl Stripe {
         let (mut decided, mut replaced) = (Vec::new(), Vec::new());
         let in_links = transport.buffered_bytes_in_all();
         self.with(|state| {
-            state.memory.recount(in_links, state.peers.values().map(Peer::usage));
-            for hosts in [(Included(state.first_in_turn), Unbounded), (Unbounded, Excluded(state.first_in_turn))] {
-                for (host, peer) in state.peers.range_mut(hosts) {
-                    let earlier = decided.len();
-                    peer.decide_turns(now, &mut state.memory, &mut decided);
-                    if decided[earlier..].iter().any(|(_, may_begin)| *may_begin) {
-                        state.first_in_turn = HostId(host.0.wrapping_add(1));
-                    }
+            state.memory.recount(in_links, state.peers.active().map(|(_, peer)| peer.usage()));
+            state.peers.visit_active(state.first_in_turn, |host, peer| {
+                let earlier = decided.len();
+                peer.decide_turns(now, &mut state.memory, &mut decided);
+                if decided[earlier..].iter().any(|(_, may_begin)| *may_begin) {
+                    state.first_in_turn = HostId(host.0.wrapping_add(1));
                 }
-            }
-            for (host, peer) in &mut state.peers {
                 if peer.replaced_replies > 0 && state.warn_at <= now {
                     state.warn_at = now.plus_nanos(WARNING_NANOS);
-                    replaced.push((*host, std::mem::take(&mut peer.replaced_replies)));
+                    replaced.push((host, std::mem::take(&mut peer.replaced_replies)));
                 }
-            }
+            });
         });
         decided.into_iter().for_each(decide_turn);
         for (host, replies) in replaced {
@@ -277,14 +276,19 @@ impl Stripe {
     /// The size of the replies that wait for each peer that has any.
     pub(super) fn reply_bytes(&self) -> Vec<(HostId, usize)> {
         let list = |state: &mut State| {
-            state.peers.iter().map(|(host, peer)| (*host, peer.reply_bytes())).filter(|(_, bytes)| *bytes > 0).collect()
+            state
+                .peers
+                .active()
+                .map(|(host, peer)| (host, peer.reply_bytes()))
+                .filter(|(_, bytes)| *bytes > 0)
+                .collect()
         };
         self.with(list).unwrap_or_default()
     }
 
     /// Drops all state of a peer that will never return under this ID. Later replies to it are discarded.
     pub(super) fn forget(&self, host: HostId) {
-        let Some(mut peer) = self.with(|state| state.peers.remove(&host)).flatten() else { return };
+        let Some(mut peer) = self.with(|state| state.peers.remove(host)).flatten() else { return };
         fail(peer.end_where(|_, _| true), CallError::Disconnected);
         peer.refuse_turns().into_iter().for_each(decide_turn);
     }
@@ -292,10 +296,10 @@ impl Stripe {
     /// Fails all calls, including any that are made later.
     pub(super) fn close(&self) {
         let Some(mut state) = self.state.lock().take() else { return };
-        for peer in state.peers.values_mut() {
+        state.peers.visit_all(|_, peer| {
             fail(peer.end_where(|_, _| true), CallError::Closed);
             peer.refuse_turns().into_iter().for_each(decide_turn);
-        }
+        });
     }
 }
 

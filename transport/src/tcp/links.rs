@@ -56,6 +56,8 @@ pub struct Links {
 #[derive(Debug, Default)]
 struct State {
     links: AHashMap<HostId, Link>,
+    /// The buffered bytes of all links. Each change of a link's buffers goes through [`counted`].
+    buffered_bytes: usize,
     /// The connections that may be readable or writable.
     ready: BTreeSet<HostId>,
     events: Vec<(HostId, Event)>,
@@ -137,6 +139,7 @@ impl Links {
 
     fn end(&self, state: &mut State, peer: HostId) {
         if let Some(link) = state.links.remove(&peer) {
+            state.buffered_bytes -= link.buffered_bytes();
             // Ignore a failure to deregister. Closing the socket also deregisters it, unless a child process has a copy
             // of its descriptor.
             let _ = self.registry.deregister(&mut SourceFd(&link.as_raw_fd()));
@@ -154,15 +157,24 @@ impl Links {
     }
 }
 
+/// Applies `change` to a link, and keeps `total`, the buffered bytes of all links, current.
+fn counted<T>(total: &mut usize, link: &mut Link, change: impl FnOnce(&mut Link) -> T) -> T {
+    *total -= link.buffered_bytes();
+    let result = change(link);
+    *total += link.buffered_bytes();
+    result
+}
+
 impl Transport for Links {
     fn send(&self, to: HostId, _: Lane, parts: &[Bytes]) -> Sent {
         let mut state = self.state.lock();
-        let Some(link) = state.links.get_mut(&to) else { return Sent::Unreachable };
+        let State { links, buffered_bytes, .. } = &mut *state;
+        let Some(link) = links.get_mut(&to) else { return Sent::Unreachable };
         if link.unsent_bytes() >= self.queue_bytes_max {
             return Sent::Full;
         }
         // Report the frame as queued even after an error, because a part of it may have been sent.
-        if let Err(error) = link.send(parts) {
+        if let Err(error) = counted(buffered_bytes, link, |link| link.send(parts)) {
             self.fail(&mut state, to, &error);
         }
         Sent::Queued
@@ -175,11 +187,14 @@ impl Transport for Links {
     fn poll(&self, sink: &mut dyn FrameSink) -> usize {
         let mut state = self.state.lock();
         for peer in std::mem::take(&mut state.ready) {
-            let State { links, ready, events, scratch, .. } = &mut *state;
+            let State { links, buffered_bytes, ready, events, scratch, .. } = &mut *state;
             let Some(link) = links.get_mut(&peer) else { continue };
             scratch.resize(READ_BYTES, 0);
-            let received = link.receive(scratch, |frame| events.push((peer, Event::Frame(frame))));
-            match received.and_then(|has_more| link.flush().map(|()| has_more)) {
+            let exchange = |link: &mut Link| {
+                let has_more = link.receive(scratch, |frame| events.push((peer, Event::Frame(frame))))?;
+                link.flush().map(|()| has_more)
+            };
+            match counted(buffered_bytes, link, exchange) {
                 Ok(has_more) => ready.extend(has_more.then_some(peer)),
                 Err(error) => self.fail(&mut state, peer, &error),
             }
@@ -222,14 +237,15 @@ impl Transport for Links {
 
     fn check_connections(&self) {
         let (mut state, now) = (self.state.lock(), Instant::now());
-        let checked = state.links.iter_mut().map(|(peer, link)| (*peer, link.check(now)));
+        let State { links, buffered_bytes, .. } = &mut *state;
+        let checked = links.iter_mut().map(|(peer, link)| (*peer, counted(buffered_bytes, link, |it| it.check(now))));
         for (peer, error) in Vec::from_iter(checked.filter_map(|(peer, checked)| Some((peer, checked.err()?)))) {
             self.fail(&mut state, peer, &error);
         }
     }
 
     fn buffered_bytes_in_all(&self) -> usize {
-        self.state.lock().links.values().map(Link::buffered_bytes).sum()
+        self.state.lock().buffered_bytes
     }
 
     fn stats(&self) -> TransportStats {
@@ -241,5 +257,56 @@ impl Transport for Links {
         state.is_closed = true;
         Vec::from_iter(state.links.keys().copied()).into_iter().for_each(|peer| self.end(&mut state, peer));
         self.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+
+    #[derive(Default)]
+    struct Frames(usize);
+
+    impl FrameSink for Frames {
+        fn frame(&mut self, _: HostId, _: Lane, frame: Bytes) {
+            self.0 += usize::from(!frame.is_empty());
+        }
+
+        fn disconnected(&mut self, _: HostId) {}
+    }
+
+    #[test]
+    fn the_total_of_the_buffers_follows_sending_receiving_and_closing() -> io::Result<()> {
+        let links = Links::new(usize::MAX)?;
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let streams = [TcpStream::connect(listener.local_addr()?)?, listener.accept()?.0];
+        for (peer, stream) in (1..).zip(streams) {
+            links.add(HostId(peer), Established { stream, tls: None, level: 0 })?;
+        }
+        let total = || {
+            let counted = links.buffered_bytes().iter().map(|(_, bytes)| bytes).sum::<usize>();
+            assert_eq!(links.buffered_bytes_in_all(), counted);
+            counted
+        };
+        let mut sent = 0;
+        while total() < 4 << 20 {
+            assert_eq!(links.send(HostId(1), Lane::Bulk, &[vec![7; 1 << 20].into()]), Sent::Queued);
+            sent += 1;
+        }
+        let mut received = Frames::default();
+        while received.0 < sent {
+            assert!(total() > 0 || !links.has_unsent(HostId(1)));
+            links.wait(Duration::from_millis(10));
+            links.poll(&mut received);
+        }
+        assert_eq!(total(), 0);
+
+        while total() == 0 {
+            links.send(HostId(1), Lane::Bulk, &[vec![7; 1 << 20].into()]);
+        }
+        links.remove(HostId(1));
+        assert_eq!(total(), 0);
+        Ok(())
     }
 }
