@@ -1,8 +1,8 @@
 //! Makes a backup one moment: pins the state of every group, and then proves that no group has changed since.
 //!
-//! `protocol` has the calls. `pins` answers them on each host, `space` measures its disk, and `saves` writes the state
-//! machines that a pin has paused. `proof` is the coordinator, and `leases` keeps its holds and pins alive.
-//! `docs/internals/cluster.md` has the argument.
+//! `protocol` has the calls. `pins` answers them on each host, and `saves` writes the state machines that a pin has
+//! paused. `proof` is the coordinator, and `leases` keeps its holds and pins alive. `docs/internals/cluster.md` has the
+//! argument.
 //!
 //! Invariant: write pauses and clocks only make it likely that the proof of a moment succeeds. The proof's correctness
 //! depends on neither.
@@ -12,7 +12,6 @@ mod pins;
 mod proof;
 mod protocol;
 mod saves;
-mod space;
 
 pub use pins::PinStats;
 pub(super) use pins::{Exported, Pins, serve};

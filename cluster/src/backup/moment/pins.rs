@@ -4,7 +4,6 @@
 
 use super::protocol::{End, HOLD_LEASE, Hold, Keep, Listing, Outcome, Pin, PinnedSpan, Renew, Row};
 use super::saves::{self, Save};
-use super::space::{SAVES_PREFIX, free_bytes_after_transfers};
 use crate::Node;
 use crate::backup::exports::ExportSpec;
 use crate::backup::service::Token;
@@ -165,7 +164,7 @@ impl Pins {
         }
         let (disk, dir) = pins.spool.get().expect("the spool is set before calls are served");
         let state = SessionState { expires: node.rpc().after(node.timing().lock_lease), ..SessionState::default() };
-        let dir = dir.join(format!("{SAVES_PREFIX}{moment:016x}"));
+        let dir = dir.join(format!("moment-{moment:016x}"));
         let session = Arc::new(Session { disk: Arc::clone(disk), dir, state: Mutex::new(state) });
         moments.insert(moment, Arc::clone(&session));
         drop(moments);
@@ -348,21 +347,13 @@ impl Session {
         drop(node.on_pool(release).await);
     }
 
-    /// Releases the pins that may keep too much disk space in use. `measured_bytes` is the host's last measurement of
-    /// its free space, which decides if a new measurement fails.
-    fn yield_space(&self, measured_bytes: u64) {
-        let free_bytes = self.dir.parent().and_then(|spool| free_bytes_after_transfers(&*self.disk, spool));
-        let pins = Vec::from_iter(self.state.lock().pins.values().map(|(pin, _)| Arc::clone(pin)));
-        pins.iter().for_each(|pin| pin.yield_space(free_bytes.unwrap_or(measured_bytes)));
-    }
-
     /// Runs until the session ends. Meanwhile it keeps the pins from filling the disk.
     async fn watch(self: Arc<Self>, node: Arc<Node>, moment: Token) {
         while node.sleep(TICK).await.is_ok() && node.rpc().now() < self.state.lock().expires {
             if node.host().budgets.disk().needs_reclaim() {
-                let session = Arc::clone(&self);
-                let measured_bytes = node.host().budgets.disk_free_bytes().unwrap_or(u64::MAX);
-                drop(node.on_pool(move || session.yield_space(measured_bytes)).await);
+                let free_bytes = node.host().budgets.disk_free_bytes().unwrap_or(u64::MAX);
+                let pins = Vec::from_iter(self.state.lock().pins.values().map(|(pin, _)| Arc::clone(pin)));
+                drop(node.on_pool(move || pins.iter().for_each(|pin| pin.yield_space(free_bytes))).await);
             }
         }
         self.begin_round(u32::MAX);

@@ -18,7 +18,6 @@ use longboat_rsm::MachineKind::{self, Concurrent, Exclusive, OnDisk};
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::ops::ControlFlow;
-use std::path::Path;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -386,26 +385,6 @@ pub fn a_disk_that_runs_short_ends_its_pins() {
     scene.wait("the views are dropped", |world| stats(world).replicas == 0);
     assert!(stats(&scene.world).kept_bytes > 0);
     assert!(scene.finish_backup(&backup, group) <= pinned);
-}
-
-/// An export that waits for its transfer leaves the disk as short of space, but the host keeps its pins.
-pub fn an_export_in_transfer_ends_no_pins() {
-    let mut scene = Scene::start(3, OnDisk);
-    let group = scene.last_shard();
-    let backup = scene.begin_backup(BYSTANDER, true);
-    let stats = |world: &World| node(world, HOSTS[1]).expect("it runs").pin_stats();
-    scene.pass(SECOND);
-    let reserve_bytes = scene.world.around.swarm.disk_reserve_bytes();
-    let disk = scene.host(HOSTS[1]).process();
-    let slot = Path::new("/spool/63");
-    disk.create_dir_all(slot).expect("the disk works");
-    let mut export = disk.create(&slot.join("snapshot.bin")).expect("the disk works");
-    export.allocate(reserve_bytes).expect("the disk has space");
-    scene.host(HOSTS[1]).fill_disk(reserve_bytes / 4 * 5);
-    scene.pass(3 * SECOND);
-    assert!(node(&scene.world, HOSTS[1]).expect("it runs").host().budgets.disk().needs_reclaim());
-    assert!(stats(&scene.world).replicas > 0);
-    scene.finish_backup(&backup, group);
 }
 
 /// Each backup pauses writes and pins the groups' states independently of the other.

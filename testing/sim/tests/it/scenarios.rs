@@ -62,7 +62,6 @@ scenario_tests! {
     moments::an_install_or_a_restart_after_the_pin_leaves_one_moment,
     moments::logs_are_compacted_during_slow_exports,
     moments::a_disk_that_runs_short_ends_its_pins,
-    moments::an_export_in_transfer_ends_no_pins,
     moments::two_backups_at_once_are_each_one_moment,
     moments::a_group_without_a_quorum_is_refused_before_any_write_waits,
     origins::new_hosts_with_an_extended_bootstrap_list_stop,
