@@ -228,12 +228,12 @@ impl fmt::Display for HostWarning {
     }
 }
 
-/// The hosts with the same kind of warning share a finding, which quotes the most urgent.
 pub(super) fn findings(
     survey: &Survey,
     replies: BTreeMap<HostId, Result<Vec<HostWarning>, CallError>>,
 ) -> Vec<Finding> {
-    let (mut kinds, own) = (BTreeMap::<FindingKind, Vec<(HostWarning, HostId)>>::new(), survey.local);
+    let own = survey.local;
+    let mut all = Vec::new();
     for (host, reply) in replies {
         let warnings = match reply {
             Ok(warnings) => warnings,
@@ -242,9 +242,18 @@ pub(super) fn findings(
             Err(_) if survey.ready(host).is_none() || survey.mesh.broken_between(own, host).is_some() => continue,
             Err(_) => vec![HostWarning::Unchecked],
         };
-        warnings.into_iter().for_each(|warning| kinds.entry(warning.kind()).or_default().push((warning, host)));
+        all.extend(warnings.into_iter().map(|warning| (warning, host)));
     }
-    kinds.values().filter_map(|warnings| summarize(warnings)).collect()
+    combine(all)
+}
+
+/// The warnings of the same kind and with the same remedy share a finding, which quotes the most urgent warning.
+fn combine(warnings: Vec<(HostWarning, HostId)>) -> Vec<Finding> {
+    let mut alike = BTreeMap::<_, Vec<_>>::new();
+    for (warning, host) in warnings {
+        alike.entry((warning.kind(), warning.remedy())).or_default().push((warning, host));
+    }
+    alike.values().filter_map(|warnings| summarize(warnings)).collect()
 }
 
 fn summarize(warnings: &[(HostWarning, HostId)]) -> Option<Finding> {
@@ -253,4 +262,19 @@ fn summarize(warnings: &[(HostWarning, HostId)]) -> Option<Finding> {
     let others: Vec<_> = hosts.clone().filter(|host| host != first).map(|host| host.to_string()).collect();
     let also = if others.is_empty() { String::new() } else { format!("; also on hosts {}", others.join(", ")) };
     Some(Finding::new(warning.kind(), hosts, format!("host {first}: {warning}{also}"), warning.remedy().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_certificate_of_a_client_is_not_reported_as_that_of_its_hosts() {
+        let of_client = |host| (HostWarning::ClientExpiring("Monday".to_owned(), "shop".to_owned()), HostId(host));
+        let of_host = (HostWarning::CertificateExpiring("Friday".to_owned()), HostId(3));
+        let findings = combine(vec![of_client(1), of_client(2), of_host, of_client(3)]);
+        let causes = Vec::from_iter(findings.iter().map(|finding| finding.cause.as_str()));
+        assert!(matches!(causes[..], [of_host, _] if of_host.starts_with("host 3") && !of_host.contains("also")));
+        assert_eq!(causes[1], "host 1: the TLS certificate of its client shop expires at Monday; also on hosts 2, 3");
+    }
 }
