@@ -157,10 +157,8 @@ pub(crate) fn drained(out: &mut Out, report: &Value) -> Outcome<()> {
             out.line(format!("groups {meaning}: {} ({}{more})", groups.len(), listed.join(", ")))?;
         }
     }
-    let warnings = items(&report["warnings"]);
-    warnings.iter().try_for_each(|warning| out.line(format!("warning: {}", cell(warning))))?;
+    items(&report["warnings"]).iter().try_for_each(|warning| out.line(format!("warning: {}", cell(warning))))?;
     out.line(match (report["safe"] == true, report["draining"] == true) {
-        (true, _) if !warnings.is_empty() => "the host is drained, but may not be able to start again",
         (true, _) => "the host is drained, and safe to stop",
         (false, true) => "the host is NOT safe to stop; it keeps draining until `longboat drain --undo`",
         (false, false) => "the host is NOT safe to stop; another request ended the drain",

@@ -174,7 +174,9 @@ fn certificates_that_expire_soon_share_one_warning() {
     }
     let found = finding(hosts.dir(2), "certificate_expiry", "also on hosts");
     assert_eq!(found["hosts"], serde_json::json!([1, 3]));
-    assert_has(&said(&on(hosts.dir(3), "drain")), "warning: its TLS certificate or CA expires at");
+    let drained = text(hosts.dir(3), "drain --wait");
+    assert_has(&drained, "warning: its TLS certificate or CA expires at");
+    assert_has(&drained, "the host is drained, and safe to stop");
     text(hosts.dir(3), "drain --undo");
 
     cert(files.path(), "issue --hosts 1,3 --deployment-id 0 --renew").unwrap();
