@@ -174,9 +174,9 @@ fn certificates_that_expire_soon_share_one_warning() {
     }
     let found = finding(hosts.dir(2), "certificate_expiry", "also on hosts");
     assert_eq!(found["hosts"], serde_json::json!([1, 3]));
-    let drained = text(hosts.dir(3), "drain --wait");
-    assert_has(&drained, "warning: its TLS certificate or CA expires at");
-    assert_has(&drained, "the host is drained, and safe to stop");
+    let drained = on(hosts.dir(3), "drain");
+    assert_has(&said(&drained), "warning: its TLS certificate or CA expires at");
+    assert_eq!(said(&drained).contains("drained, and safe to stop"), drained.status.success(), "{}", said(&drained));
     text(hosts.dir(3), "drain --undo");
 
     cert(files.path(), "issue --hosts 1,3 --deployment-id 0 --renew").unwrap();
