@@ -78,6 +78,12 @@ pub(crate) struct Found {
     next_number: u64,
 }
 
+impl Found {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.candidates.is_empty() && self.blank.is_empty()
+    }
+}
+
 /// The result of replaying a journal.
 #[derive(Debug)]
 pub(crate) struct Replayed {

@@ -343,6 +343,13 @@ fn recover_store(
     // Visible directory entries may not be durable yet.
     disk.sync_dir(&journal)?;
     let mut found = recovery::find(&disk, &journal, owner)?;
+    if found.is_empty() {
+        return Err(OpenError::Corrupt(format!(
+            "{} contains no journal; check that its volume is mounted, and if you have changed `journal_dir`, move the \
+             journal's files there",
+            journal.display()
+        )));
+    }
     let archive = recovery::take_archived(&mut found, archive::load(&*kv)?)?;
     let (rows, checkpoint) = load_rows(&*kv)?;
     // RocksDB may have flushed part of a checkpoint on its own. The in-memory store flushes only complete checkpoints,

@@ -452,6 +452,17 @@ fn a_journal_set_apart_is_refused_while_it_holds_anything_that_is_not_its_own() 
 }
 
 #[test]
+fn a_journal_directory_without_the_journal_is_named_and_loses_nothing() {
+    let disk = SimDisk::new(1, Default::default());
+    let together = || SharedLogConfig { journal_dir: None, ..apart("/one", 1) };
+    SharedLog::open(disk.process(), together()).map(|_| ()).expect("opens");
+    disk.process().create_dir_all(Path::new("/fast")).expect("made");
+    let e = SharedLog::open(disk.process(), apart("/one", 1)).map(|_| ()).expect_err("has no journal");
+    assert!(e.to_string().contains("/fast contains no journal") && e.to_string().contains("journal_dir"), "{e}");
+    SharedLog::open(disk.process(), together()).map(|_| ()).expect("opens as before");
+}
+
+#[test]
 fn a_new_store_takes_no_journal_of_another_and_removes_none_of_it() {
     let disk = SimDisk::new(1, Default::default());
     let first = SharedLog::open(disk.process(), apart("/one", 1)).map_err(|e| e.to_string()).expect("opens");
