@@ -170,6 +170,10 @@ fn an_overflow_of_the_ring_widens_the_notice() {
     }
     let mut unwritten = finish(&mut world, kv.subscribe(Span::key("z")));
     notices(&mut world, &mut subscription, SECOND);
+    // Idle polls end at even seconds, and an overflow between two polls widens every notice.
+    while kv.now().as_millis() % 2_000 / 100 != 10 {
+        pass(&mut world, 10 * MILLI);
+    }
     // One command deletes these rows singly, up to 4 MiB of keys.
     finish(&mut world, kv.delete_span(..key(521)));
     assert_eq!(notices(&mut world, &mut subscription, SECOND), [Span::ALL]);
