@@ -78,6 +78,9 @@ pub struct Options {
     /// numbers or the disk keep growing. It needs the feature `steps`, which `make soak` enables.
     #[arg(long, conflicts_with = "data_mib")]
     pub transactions: bool,
+    /// The timeout of each request, in seconds. A request that times out fails the run.
+    #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    pub timeout: u64,
     /// Where to write the plot, as SVG.
     #[arg(long)]
     pub plot: Option<PathBuf>,
@@ -194,7 +197,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<SoakReport>, BoxError
     let data_mib = options.data_mib.unwrap_or((options.memory_mib as f64 * DATA_PER_MEMORY) as u64);
     let data_mib = if options.transactions { 0 } else { data_mib };
     let hosts = Hosts::start(dir, options.memory_mib, options.transactions)?;
-    let load = &*workload(&hosts, data_mib)?;
+    let load = &*workload(&hosts, data_mib, Duration::from_secs(options.timeout))?;
     let (start, is_over) = (Instant::now(), AtomicBool::new(false));
     let (operations, samples) = std::thread::scope(|scope| {
         let sampler = scope.spawn(|| sample(&hosts, load, start, &is_over));
@@ -232,13 +235,13 @@ pub fn run(options: &Options, dir: &Path) -> Result<Option<SoakReport>, BoxError
 }
 
 /// Creates the key space, and loads its data.
-fn workload(hosts: &Hosts, data_mib: u64) -> Result<Box<dyn Workload>, BoxError> {
+fn workload(hosts: &Hosts, data_mib: u64, timeout: Duration) -> Result<Box<dyn Workload>, BoxError> {
     #[cfg(feature = "steps")]
     if hosts.has_transactions {
-        return Ok(Box::new(transactions::Transactions::new(hosts.create_db()?)?));
+        return Ok(Box::new(transactions::Transactions::new(hosts.create_db()?.with_timeout(timeout))?));
     }
     eprintln!("loading {data_mib} MiB");
-    Ok(Box::new(Load::new(hosts.create_key_space()?, data_mib << 20)?))
+    Ok(Box::new(Load::new(hosts.create_key_space()?.with_timeout(timeout), data_mib << 20)?))
 }
 
 /// Restarts a host, adds one, restarts another and retires it, again and again. Host 1 always runs, so that a leak

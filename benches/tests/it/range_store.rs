@@ -39,7 +39,7 @@ fn ycsb_runs_each_workload_on_both_stores() {
 fn a_short_soak_runs_each_planned_operation_and_draws_its_plot() {
     let dir = testkit::temp_dir();
     let plot = dir.path().join("soak.svg");
-    let report = report(&format!("soak --minutes 0 --data-mib 4 --plot {}", plot.display()));
+    let report = report(&format!("soak --minutes 0 --timeout 300 --data-mib 4 --plot {}", plot.display()));
     assert_eq!(report["operations"].as_array().map(Vec::len), Some(4), "{report}");
     assert!(std::fs::read_to_string(plot).is_ok_and(|svg| svg.contains("Resident memory")));
 }

@@ -20,6 +20,6 @@ fn each_case_reports_its_figures() {
 
 #[test]
 fn a_short_soak_leaves_no_lock_record_or_expired_key() {
-    let report = report("soak --minutes 0 --transactions");
+    let report = report("soak --minutes 0 --timeout 300 --transactions");
     assert_eq!(report["operations"].as_array().map(Vec::len), Some(4), "{report}");
 }
