@@ -9,7 +9,7 @@ use longboat_sim::World;
 use longboat_sim::workload::mixed::Feature;
 use longboat_sim::workload::splits::{all, both};
 use longboat_txn::steps::{self, Leftovers};
-use longboat_txn::{Entry, Span, Version};
+use longboat_txn::{Entry, Error, Span, Tx, Version};
 use std::cell::{Cell, RefCell};
 use std::ops::Deref;
 use std::rc::Rc;
@@ -108,9 +108,11 @@ impl Workload {
     /// Repeats a transaction that reads all keys until it succeeds, and records it.
     pub(super) async fn read_all_keys(&self) -> Snapshot {
         loop {
-            let began = self.now();
-            let scan = async |caller: &Caller| caller.handle.db.transact(async |tx| tx.scan(.., KEYS + 1).await).await;
-            if let Some(entries) = self.attempt_anywhere("a scan of all keys", scan).await {
+            // Only the last attempt counts. The checker would otherwise have to try each transaction that has committed
+            // during the earlier attempts both before and after the snapshot.
+            let attempt = async |tx: Tx| Ok::<_, Error>((self.now(), tx.scan(.., KEYS + 1).await?));
+            let scan = async |caller: &Caller| caller.handle.db.transact(&attempt).await;
+            if let Some((began, entries)) = self.attempt_anywhere("a scan of all keys", scan).await {
                 let state = self.state_of(&entries);
                 self.record_read(began, (0..KEYS).map(|number| (number, state[number])));
                 return Snapshot { began, ended: self.now(), state };
