@@ -6,6 +6,8 @@ use super::search::find_order;
 use std::collections::BTreeMap;
 
 pub(super) const KEYS: usize = 12;
+/// An operation is recent if it began at most this long before the period. The time exceeds the clients' timeout.
+const RECENT_NANOS: u64 = 5_000_000_000;
 
 pub(super) type State = [Option<Value>; KEYS];
 
@@ -139,7 +141,10 @@ impl History {
         // A lasting value that nobody has read explains nothing.
         let is_idle = |value: Value| value.deadline.is_none() && !read_items.contains(&value.item);
         optional.retain(|operation| !operation.writes.iter().all(|(_, value)| value.is_some_and(is_idle)));
-        find_order(self.start.state, certain, &optional)
+        // Each optional operation widens the search, and old operations rarely take effect. So try without them first.
+        let recent = Vec::from_iter(optional.iter().filter(|it| it.began + RECENT_NANOS >= self.start.began).cloned());
+        find_order(self.start.state, certain.clone(), &recent)
+            .or_else(|_| find_order(self.start.state, certain, &optional))
     }
 
     fn may_follow_start(&self, operation: &Operation) -> bool {
