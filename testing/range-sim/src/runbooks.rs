@@ -10,6 +10,8 @@ use std::path::PathBuf;
 
 /// The most attempts to complete a backup in one directory.
 const ATTEMPTS_MAX: usize = 3;
+/// The IDs that the first range of a key space can have.
+const FIRST_GROUPS: std::ops::Range<u64> = 1_000_000_000_000_000..2_000_000_000_000_000;
 
 impl<H: Handle> Harness<H> {
     /// Creates the key space, and tries two splits.
@@ -97,6 +99,14 @@ async fn check_at_rest(host: &RunningHost) -> Result<(), String> {
     let balances = cluster.catalog(TIMEOUT).await.map_err(|error| error.to_string())?.summary.policy.balance;
     let is_open = |it: &&Finding| it.severity == Severity::Error || (balances && it.kind == FindingKind::ZoneCrowded);
     if let Some(finding) = health.findings.iter().find(is_open) {
+        // A rebuilt catalog cannot know that the key space's first range was given up. No key lacks a range, so follow
+        // the finding's advice.
+        if let (FindingKind::Missing, [group]) = (finding.kind, &finding.groups[..])
+            && FIRST_GROUPS.contains(&group.0)
+            && !map.ranges.is_empty()
+        {
+            host.node.placement().delete_group(*group, TIMEOUT).await.map_err(|error| error.to_string())?;
+        }
         return Err(format!("{finding:?}"));
     }
     let options = VerifyOptions::default().groups(map.ranges.iter().map(|range| range.group)).timeout(TIMEOUT);
