@@ -7,7 +7,7 @@ use longboat::GroupId;
 use longboat_range_sim::{Counts, Harness, MILLI, RETRY_NANOS, draw_store, install};
 use longboat_sim::World;
 use longboat_sim::workload::mixed::Feature;
-use longboat_sim::workload::splits::{all, both};
+use longboat_sim::workload::splits::{all, both, until};
 use longboat_txn::steps::{self, Leftovers};
 use longboat_txn::{Entry, Error, Span, Tx, Version};
 use std::cell::{Cell, RefCell};
@@ -18,6 +18,8 @@ use std::time::{Duration, SystemTime};
 /// Long enough to outwait the lock of a killed client.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const CLIENTS: usize = 4;
+/// How long the ranges must stay the same before their merges count as finished.
+const MERGE_GAP_NANOS: u64 = 6_000 * MILLI;
 /// The largest difference between two dates. It exceeds the age at which the sweeper clears a lock.
 const SKEW_NANOS_MAX: u64 = 8_000 * MILLI;
 
@@ -88,6 +90,7 @@ impl Workload {
         self.await_sweepers().await;
         self.read_all_keys().await;
         self.history.borrow().check(self.now()).unwrap();
+        self.await_merges().await;
         self.come_to_rest().await;
     }
 
@@ -102,6 +105,18 @@ impl Workload {
             }
             self.sim.awaits(format!("the sweepers leave {leftovers:?}"));
             self.sim.pause(10 * RETRY_NANOS).await;
+        }
+    }
+
+    /// Ranges that were split by load merge again one after another, which can outlast the wait for quiescence.
+    async fn await_merges(&self) {
+        loop {
+            let groups = self.sim.live_groups();
+            let end = self.now() + MERGE_GAP_NANOS;
+            until(|| self.now() >= end || self.sim.live_groups() != groups).await;
+            if self.sim.live_groups() == groups {
+                return;
+            }
         }
     }
 
