@@ -154,12 +154,26 @@ impl Placement {
         }
     }
 
-    /// Resolves to the local replica if its group's leader confirms its removal.
+    /// Resolves to the local replica if its group's leader confirms its removal, or if the replica waits in vain.
     pub(crate) fn find_if_removed(self: &Arc<Self>, group: GroupId) -> PendingPlacement<Option<HostedReplica>> {
         self.run(SEARCH_TIMEOUT, move |mut op| async move {
-            let Search::Found(_, view) = op.search(group).await else { return Ok(None) };
-            Ok(op.placement.host.hosted_replica(group).filter(|own| is_removed(op.placement.id(), own, &view)))
+            let search = op.search(group).await;
+            let Some(own) = op.placement.host.hosted_replica(group) else { return Ok(None) };
+            let is_unused = match search {
+                Search::Found(_, view) => is_removed(op.placement.id(), &own, &view),
+                Search::NotFound { .. } => op.placement.waits_in_vain(&own).await,
+            };
+            Ok(is_unused.then_some(own))
         })
+    }
+
+    /// Whether this is a managed replica that waits to join a group which the catalog records as deleted or displaced.
+    /// After a rollback or a recovery, only the catalog may know that the group has ended.
+    async fn waits_in_vain(&self, own: &HostedReplica) -> bool {
+        let is_joining = own.is_blank() && own.machine.is_some() && own.state != HostedState::Quarantined;
+        let Some(Ok(catalog)) = self.node().filter(|_| is_joining).map(|node| node.catalog()) else { return false };
+        let record = catalog.group(own.group, SEARCH_TIMEOUT).await;
+        matches!(record, Ok(Some(record)) if record.is_deleted() || record.is_displaced())
     }
 
     /// Deletes a group here on another host's deletion notice, unless the notice passes on a deletion that may belong

@@ -5,7 +5,8 @@
 //! catalog has recorded a deletion or a new epoch of any group.
 //!
 //! Invariant: without an operator, data is deleted only if a factory manages it, and its epoch and origin match a
-//! recorded deletion or its group's leader confirms its removal. The exception is a catalog that has been replaced.
+//! recorded deletion or its group's leader confirms its removal. The exceptions are a catalog that has been replaced,
+//! and an empty replica that waits to join a group which has ended.
 
 use super::merged::{self, Pruner};
 use crate::catalog::state::{Command, Comparison, Query};

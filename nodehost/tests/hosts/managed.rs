@@ -172,6 +172,24 @@ fn groups_that_were_started_by_hand_move_once_a_factory_adopts_them() {
     assert_eq!((hosts.holders(GROUP), hosts.holders(ADOPTED)), (vec![1, 2, 3], vec![]));
 }
 
+/// Like a replica that is invited while a rollback ends its group, this replica gets no notice of the deletion.
+#[test]
+fn a_replica_that_waits_to_join_is_deleted_if_the_catalog_records_the_end_of_its_group() {
+    let (hosts, living) = (Hosts::start(4, factories), GroupId(ADOPTED.0 + 1));
+    hosts.found();
+    for group in [ADOPTED, living] {
+        hosts.create(group, "list", &[1]).unwrap();
+    }
+    hosts[4].cluster().delete_group(ADOPTED, TIMEOUT).wait().unwrap();
+    // Without a leader, only the catalog tells the two groups apart.
+    hosts[1].stop_replica(living).unwrap();
+    for group in [living, ADOPTED] {
+        hosts[4].start_replica(ReplicaStart::Join, group_config(group.0, 4), List::default).unwrap();
+    }
+    wait_for("the deletion", || hosts.holders(ADOPTED).is_empty());
+    assert_eq!(hosts.holders(living), [1, 4]);
+}
+
 #[test]
 fn adopted_replicas_that_were_started_to_join_resume_once_their_groups_contact_them() {
     let (mut hosts, witnessed) = (Hosts::start(4, factories), GroupId(ADOPTED.0 + 1));
