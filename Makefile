@@ -12,7 +12,7 @@ STATES = 3000000
 BIN := "$(or $(CARGO_TARGET_DIR),target)/release"
 
 help: ## list the targets
-	@echo "Longboat: a multi-group Raft engine. Without micromamba or conda, the first build compiles RocksDB: 10 to 20 minutes on 2 cores, once."
+	@echo "Longboat: a multi-group Raft engine. Without micromamba or conda, the first build compiles RocksDB: 10 to 40 minutes on 2 cores, once."
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: ## kill hosts of a 3-host, 64-group cluster under load; check that no acknowledged write is lost

@@ -47,7 +47,7 @@ with_progress() (
     while sleep 30 >/dev/null 2>&1; do
         [ -z "${ROCKSDB_LIB_DIR:-}" ] || continue
         ! compgen -G "$target_dir/release/build/librocksdb-sys/*/out/librocksdb.a" >/dev/null || continue
-        say "still compiling RocksDB ($(elapsed)): 10 to 20 minutes on 2 cores, once"
+        say "still compiling RocksDB ($(elapsed)): 10 to 40 minutes on 2 cores, once"
     done &
     trap 'kill $! 2>/dev/null || true' EXIT
     "$@"
