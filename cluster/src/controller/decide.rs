@@ -6,7 +6,8 @@ use super::failed::{self, Discard, Failures};
 use super::history::Downtimes;
 use crate::catalog::Policy;
 use crate::planner::{
-    Action, Goal, Layout, MemberLayout, MemberState, Plan, PlanError, PlanOptions, Reason, SkipReason, Wanted,
+    Action, Goal, Layout, MemberChange, MemberLayout, MemberState, Plan, PlanError, PlanOptions, Reason, SkipReason,
+    Wanted,
 };
 use crate::survey::Difference;
 use longboat_raft::{GroupId, HostId, ReplicaKind};
@@ -15,6 +16,9 @@ use std::time::Duration;
 
 /// The most group IDs that a `ControllerWait` lists.
 const NAMED_MAX: usize = 10;
+
+/// The groups that only the catalog lists, because their hosts are down, with those hosts.
+type Unseen<'a> = BTreeMap<GroupId, &'a [HostId]>;
 
 /// What a decision is based on, besides the layout.
 pub(super) struct Inputs<'a> {
@@ -25,8 +29,9 @@ pub(super) struct Inputs<'a> {
     pub(super) downtimes: Downtimes,
     pub(super) failures: Failures,
     pub(super) progress_timeout: Duration,
-    /// The groups that only the catalog lists, because their hosts are down, with those hosts.
-    pub(super) unseen: BTreeMap<GroupId, &'a [HostId]>,
+    pub(super) unseen: Unseen<'a>,
+    /// The result of [`outage`].
+    pub(super) outage: Option<Vec<HostId>>,
 }
 
 #[derive(Default)]
@@ -50,7 +55,7 @@ pub(super) fn is_overdue(policy: &Policy, elapsed: Duration) -> bool {
 /// Marks in `layout` which differences from the policy to correct now, and runs the planner.
 pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decision, PlanError> {
     let (Inputs { policy, catalog, differences, downtimes, .. }, mut waiting) = (inputs, Vec::new());
-    if let Some(down) = outage(layout, inputs) {
+    if let Some(down) = inputs.outage.clone() {
         let waiting = vec![ControllerWait::MostHostsDown { down }];
         return Ok(Decision { waiting, is_outage: true, ..Decision::default() });
     }
@@ -95,11 +100,19 @@ pub(super) fn decide(layout: &mut Layout, inputs: &Inputs<'_>) -> Result<Decisio
 }
 
 /// The hosts that are down, if they are at least half of the hosts that have replicas. A down host that has only
-/// non-voting members is not counted.
-fn outage(layout: &Layout, Inputs { catalog, downtimes, unseen, .. }: &Inputs<'_>) -> Option<Vec<HostId>> {
+/// non-voting members is not counted. Neither is the target of an unfinished move, or a repair would hide an outage.
+pub(super) fn outage(
+    layout: &Layout,
+    catalog: GroupId,
+    downtimes: &Downtimes,
+    unseen: &Unseen<'_>,
+) -> Option<Vec<HostId>> {
     let is_gone = |host: &HostId| layout.hosts[host].leaving || downtimes.get(host) == Some(&Duration::MAX);
-    let mut expected =
-        hosts_with(layout, Some(*catalog), |it| it.kind != ReplicaKind::NonVoting || layout.hosts[&it.host].up);
+    let counts = |member: &MemberLayout| {
+        let is_joining = matches!(member.change, Some(MemberChange::Promotion(_)));
+        member.kind != ReplicaKind::NonVoting || layout.hosts[&member.host].up && !is_joining
+    };
+    let mut expected = hosts_with(layout, Some(catalog), counts);
     expected.extend(unseen.values().copied().flatten().filter(|host| layout.hosts.contains_key(host)));
     let expected = expected.into_iter().filter(|host| layout.hosts[host].up || !is_gone(host));
     let (up, down): (Vec<_>, Vec<_>) = expected.partition(|host| layout.hosts[host].up);

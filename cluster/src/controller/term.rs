@@ -265,12 +265,14 @@ impl Controller {
             Some(Hindrance::Machine | Hindrance::Link) => policy.repair_after,
             Some(Hindrance::Waiting) | None => policy.repair_after.map(|delay| delay.max(progress_timeout)),
         });
-        self.steps.overlay(layout);
-        self.steps.targets.mark_evicted(layout, time);
         let (downtimes, mut unseen) = (self.history.downtimes(&self.departures), survey.unseen());
         let is_awaited = |host| downtimes.get(host).is_some_and(|downtime| *downtime < Duration::MAX);
         unseen.retain(|group, hosts| !layout.groups.contains_key(group) && hosts.iter().any(is_awaited));
-        let differences = &found.differences;
+        let (catalog, differences) = (self.catalog.id(), &found.differences);
+        // This must precede the overlay, which shows the running moves as finished.
+        let outage = decide::outage(layout, catalog, &downtimes, &unseen);
+        self.steps.overlay(layout);
+        self.steps.targets.mark_evicted(layout, time);
         let failed =
             differences.iter().flat_map(|(id, all)| all.iter().filter_map(|one| Some((*id, one.failing_host()?))));
         let stuck = failed::stuck(layout, differences);
@@ -278,8 +280,7 @@ impl Controller {
         let is_busy = |host| survey.report(host).is_some_and(|report| report.facts.unexamined > 0);
         let unexamined = Vec::from_iter(self.history.failures().filter(|(_, host)| is_busy(*host)));
         let failures = self.history.note_failures(failed.chain(stuck).chain(unexamined));
-        let inputs =
-            Inputs { policy, catalog: self.catalog.id(), differences, downtimes, failures, progress_timeout, unseen };
+        let inputs = Inputs { policy, catalog, differences, downtimes, failures, progress_timeout, unseen, outage };
         let decision = decide::decide(layout, &inputs)?;
         for (group, host) in &decision.failed {
             self.steps.targets.note_failed_replica(

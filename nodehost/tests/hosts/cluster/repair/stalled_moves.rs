@@ -66,6 +66,21 @@ fn a_stalled_new_voter_does_not_block_the_refill_of_a_wiped_host() {
 }
 
 #[test]
+fn the_targets_of_moves_do_not_hide_an_outage() {
+    let mut hosts = start(5, plain);
+    await_on(&hosts, &[catalog(&hosts)], &[1, 2, 3, 4, 5]);
+    (4..=5).for_each(|id| hosts.probe(id).hold(Call::Recover));
+    repair_after(&hosts, Some(1));
+    hosts.abort(3);
+    (4..=5).for_each(|id| hosts.probe(id).wait_until_held());
+    hosts.abort(2);
+    waits(&hosts, "half of the hosts or more are down (2, 3)");
+    (4..=5).for_each(|id| hosts.probe(id).release());
+    hosts.open(2);
+    wait_for("the moves", || GROUPS.iter().all(|group| voters(&hosts, *group).is_some_and(|on| !on.contains(&3))));
+}
+
+#[test]
 fn a_non_voting_member_without_any_state_is_a_finding() {
     let hosts = start_with_small_spare();
     wait_for("the new member", || {
