@@ -38,6 +38,7 @@ plants: setup ## check that the simulator, models, interleaving tests and chaos 
 
 # btrfs exists only on Linux, so the fallbacks do not handle its copy-on-write.
 portable: setup ## test the transport, the log store and whole hosts on the fallbacks for systems other than Linux
+	@scripts/setup.sh openssl prometheus
 	@scripts/cargo.sh test --features longboat-io/portable --test transport --test log_db --test hosts -- --skip btrfs::
 
 models: setup ## model-check every configuration to STATES states (default 3000000)
