@@ -6,6 +6,7 @@ mod requester;
 
 pub use requester::{Losses, Requester, Roster};
 
+use crate::ClusterError;
 use crate::timing::Timing;
 use bytes::Bytes;
 use longboat_engine::HostShared;
@@ -135,6 +136,19 @@ impl Rpc {
     /// The hosts that discovery knows, including this host and retired hosts.
     pub fn directory(&self) -> Vec<HostEntry> {
         (self.directory)()
+    }
+
+    /// The result of a call to `host` whose reply can be an error. [`ClusterError::Closed`] always means the local
+    /// host, so a peer that replies with that error is unreachable.
+    pub(crate) fn outcome<T>(
+        &self,
+        host: HostId,
+        answer: Result<Result<T, ClusterError>, CallError>,
+    ) -> Result<T, ClusterError> {
+        match answer.map_err(|error| ClusterError::of_call(host, error))? {
+            Err(ClusterError::Closed) if host != self.id() => Err(ClusterError::Unreachable(host)),
+            reply => reply,
+        }
     }
 }
 

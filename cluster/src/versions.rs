@@ -290,7 +290,7 @@ pub(crate) async fn raise_all(
         let recorded = |required| Recorded { required, finalized: if is_final { required } else { 0 } };
         let request = RaiseVersions(targets.iter().map(|(name, version)| (name.clone(), recorded(*version))).collect());
         for (host, answer) in rpc.call_all(hosts.clone(), &request, rpc.until(deadline)).all().await {
-            answer.map_err(|error| ClusterError::of_call(host, error))??;
+            rpc.outcome(host, answer)?;
         }
     }
     Ok(())

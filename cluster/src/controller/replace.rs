@@ -103,7 +103,8 @@ impl Cluster {
                     // Without an address, the other hosts learn of the change by gossip.
                     let missed = replies.iter().filter(|(_, reply)| reply.is_err() && request.address.is_some());
                     let missed = missed.map(|(other, _)| *other).collect();
-                    replies.into_values().flatten().try_for_each(|reply| reply)?;
+                    let mut replies = replies.into_iter().filter(|(_, reply)| reply.is_ok());
+                    replies.try_for_each(|(other, reply)| rpc.outcome(other, reply))?;
                     if request.address.is_some() || answers().await {
                         trial.0 = None;
                         return Ok(missed);

@@ -237,9 +237,8 @@ impl Coordinator {
     ) -> Result<T> {
         let rpc = self.node.rpc();
         match rpc.call(host, request, rpc.until(self.deadline).min(limit)).await {
-            Ok(Err(ClusterError::Closed)) if host != rpc.id() => Err(ClusterError::Unreachable(host)),
-            Ok(reply) => reply,
             Err(error) => Err(self.failure(host, error)),
+            answer => rpc.outcome(host, answer),
         }
     }
 

@@ -57,9 +57,7 @@ where
             Err(error) if error.is_transient() && attempts < ATTEMPTS_MAX && rpc.now() < deadline => {
                 node.sleep(RETRY_PAUSE).await?;
             }
-            Err(error) => return Err(ClusterError::of_call(host, error)),
-            Ok(Err(ClusterError::Closed)) if host != rpc.id() => return Err(ClusterError::Unreachable(host)),
-            Ok(reply) => return reply,
+            answer => return rpc.outcome(host, answer),
         }
     }
 }

@@ -358,7 +358,7 @@ impl Init {
 
     async fn offer(&self, host: HostId, offered: Stored) -> Result<Stored> {
         let answer = self.node.rpc().call(host, &Exchange(offered), self.remaining().min(REQUEST_TIMEOUT)).await;
-        Ok(answer.map_err(|error| ClusterError::of_call(host, error))??.stored)
+        Ok(self.node.rpc().outcome(host, answer)?.stored)
     }
 }
 

@@ -137,7 +137,7 @@ impl Catalog {
     /// Has a host report its replicas now.
     pub(crate) async fn take_in(&self, host: HostId, timeout: Duration) -> Result<()> {
         let answer = self.node.rpc().call(host, &Reconcile::report(self.record()), timeout).await;
-        answer.map_err(|error| ClusterError::of_call(host, error))?.map(drop)
+        self.node.rpc().outcome(host, answer).map(drop)
     }
 
     /// Like [`Self::take_in`], but a paused host soon fails. Any other host is asked again with twice the time, in case
@@ -148,7 +148,7 @@ impl Catalog {
         loop {
             match rpc.ask(host, &request, turn.min(rpc.until(deadline))).await {
                 Err(CallError::Timeout) if rpc.now() < deadline => turn = turn.saturating_mul(2),
-                answer => return answer.map_err(|error| ClusterError::of_call(host, error))?.map(drop),
+                answer => return rpc.outcome(host, answer).map(drop),
             }
         }
     }
@@ -161,10 +161,10 @@ impl Catalog {
         self.node.check_one_cluster(rpc.until(deadline) / 4).await?;
         let request = Reconcile { record: self.record(), remove };
         for (host, answer) in rpc.call_all(self.node.hosts(), &request, rpc.until(deadline)).all().await {
-            match answer.map_err(|error| ClusterError::of_call(host, error)) {
-                Err(ClusterError::Unreachable(_)) | Ok(Err(ClusterError::Closed)) => all.unreachable.push(host),
-                answer => {
-                    let report = answer??;
+            match rpc.outcome(host, answer) {
+                Err(ClusterError::Unreachable(silent)) if silent == host => all.unreachable.push(host),
+                outcome => {
+                    let report = outcome?;
                     all.remaining.extend(report.remaining);
                     all.removed.extend(report.removed);
                 }

@@ -117,6 +117,20 @@ fn a_host_that_may_have_peers_does_not_found_alone() {
 }
 
 #[test]
+fn a_founding_waits_for_a_peer_that_is_closing() {
+    let mut hosts = Hosts::start(2, Setup::production);
+    hosts.connected();
+    hosts[2].cluster().node().host().lifecycle.begin_closing();
+    let options = InitOptions::default().new_cluster();
+    let error = hosts[1].cluster().init(options.clone().timeout(Duration::from_secs(2))).wait().unwrap_err();
+    assert_ne!(error, ClusterError::Closed);
+
+    hosts.restart(2);
+    hosts.connected();
+    assert_eq!(hosts[1].cluster().init(options).wait().unwrap().hosts, [HostId(1), HostId(2)]);
+}
+
+#[test]
 fn hosts_that_are_not_strict_found_once_all_members_and_peers_are_up() {
     let mut hosts = Hosts::start(1, throwaway);
     add_absent_peer(&hosts[1], 4);
